@@ -121,6 +121,11 @@ class MoveView:
     why: str
     trouble: str
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether this is a replica of a draining node that has no target yet. `move` and `to_node` are then 0."""
+        return not self.move
+
 
 @dataclass(frozen=True, slots=True)
 class LeftoverView:

@@ -30,6 +30,8 @@ ASK_TIMEOUT_S = 15.0
 """The time limit for one request to the leader of the metadata group."""
 START_TIMEOUT_S = 60.0
 """How long to wait for a new server to start, unless --timeout is given."""
+SILENT_TIMEOUT_S = 3.0
+"""How long a drain waits for a node that did not respond to the metadata group's leader, and may only be busy."""
 SERVERS = flags.SERVERS
 JSON = Flag("--json", "print the result as one JSON object, and progress to standard error")
 DRY_RUN = Flag("--dry-run", "print the steps and each group's quorum without changing anything")
@@ -117,17 +119,23 @@ def change(values: flags.Values, request: Any, done: Callable[[ClusterView], boo
 
 
 def send(admin: Admin, request: Any, values: flags.Values, stream: TextIO) -> PlannedChange:
-    """Request one change. If it admits a server that does not respond yet, wait for that server to start."""
+    """Request one change. If it admits a server that does not respond yet, wait for that server to start.
+
+    A drain may have only one chance, so it also waits briefly for a silent node that it needs.
+    """
     from paramserver.admin.requests import RequestRejected
     from paramserver.common.conditions import Condition
 
-    deadline = time.monotonic() + (values["timeout"] if "timeout" in values.given else START_TIMEOUT_S)
+    awaited, patience_s = Condition.NOT_STARTED, values["timeout"] if "timeout" in values.given else START_TIMEOUT_S
+    if request.HasField("drain"):
+        awaited, patience_s = Condition.NODE_SILENT, min(values["timeout"], SILENT_TIMEOUT_S)
+    deadline = time.monotonic() + patience_s
     said: set[str] = set()
     while True:
         try:
             return admin.change(request, dry_run=values["dry_run"])
         except RequestRejected as error:
-            if values["dry_run"] or error.condition != Condition.NOT_STARTED or time.monotonic() > deadline:
+            if values["dry_run"] or error.condition != awaited or time.monotonic() > deadline:
                 raise
             once(f"waiting: {error.cause}", said, stream)
         time.sleep(POLL_S)
@@ -195,6 +203,8 @@ def wait(admin: Admin, done: Callable[[ClusterView], bool], deadline: float, str
 def tell_moves(view: ClusterView, said: set[str], stream: TextIO) -> None:
     for move in view.moves:
         line = f"group {move.group}: replica {move.replica} on node {move.to_node}: {STAGES[move.stage]}"
+        if move.is_waiting:
+            line = f"group {move.group}: its replica on node {move.from_node} waits to be moved"
         once(line + (f" ({move.trouble})" if move.trouble else ""), said, stream)
 
 

@@ -86,6 +86,8 @@ CHOSEN_GROUPS = "chosen groups"
 """Models with tables that use only some of the data groups."""
 BATCHES = "batched pushes"
 """Log entries with several pushes to an asynchronous model."""
+DRAINS = "recorded drains"
+"""A metadata leader that works off recorded drains. Until all nodes have this, a drain starts all its moves at once."""
 ASYNCHRONOUS = ("asp", "ssp")
 """Models in the two asynchronous modes."""
 
@@ -101,9 +103,10 @@ COMMAND_FEATURES = (
     JOINING,
     CHOSEN_GROUPS,
     BATCHES,
+    DRAINS,
     *ASYNCHRONOUS,
 )
-NEVER_REQUIRED = frozenset({VERDICTS, COMPARED_CRCS, STARTS_OPEN, CLUSTER_FACTS, JOINING})
+NEVER_REQUIRED = frozenset({VERDICTS, COMPARED_CRCS, STARTS_OPEN, CLUSTER_FACTS, JOINING, DRAINS})
 """The features without which a node can still hold any replica."""
 KNOWN_TO_ALL = frozenset({"sgd", "momentum", "adam", "fp32", "bf16", "fp16", "fixed"})
 """The features that predate negotiation, so every server has them. Never add to this set."""

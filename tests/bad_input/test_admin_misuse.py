@@ -125,10 +125,10 @@ def administration(cluster: FakeCluster) -> Administration:
         (healthy, ReplaceNode(3, 2), ("node 2 already holds a replica of group 0", "needs 2; up: 1, 2, 3")),
         (majority_of_a_group_is_dead, MoveReplica(2, 3, 1), ("up: 2", "1 of 3 cannot commit a change of members")),
         (majority_of_a_group_is_dead, DrainNode(2), ("up: 1, 2, 5;", "leaves 2 nodes for 5 replicas")),
-        (one_is_being_drained, DrainNode(2), ("group 0 is already being moved, to node 4",)),
+        (one_is_being_drained, DrainNode(2), ("leaves 2 nodes for 3 replicas (node 1 draining)",)),
         (one_is_being_drained, MoveReplica(1, 3, 4), ("group 1 is already being moved, to node 4",)),
-        # A replica that is moving to the node would stay there, so the drain would never finish (seed 840271).
-        (one_is_being_drained, DrainNode(4), ("group 0 is already being moved, to node 4",)),
+        (one_is_being_drained, DrainNode(4), ("leaves 2 nodes for 3 replicas (node 1 draining)",)),
+        # A replica that is moving to the node would stay there, so the replacement would never finish (seed 840271).
         (one_is_being_drained, ReplaceNode(4, 2), ("group 0 is already being moved, to node 4",)),
     ],
 )

@@ -45,7 +45,7 @@ def _list(values: flags.Values) -> int:
     rows = []
     for group in view.groups:
         members = " ".join(_member(one.node, one.role) for one in group.members)
-        moving = [f"{one.from_node} -> {one.to_node}" for one in view.moves if one.group == group.group]
+        moving = [f"{one.from_node} -> {one.to_node or '?'}" for one in view.moves if one.group == group.group]
         rows.append((str(group.group), str(group.leader_node) if group.leader_node else "none", str(group.term),
                      members, ", ".join(moving)))  # fmt: skip
     print("\n".join([*listing(("group", "leader", "term", "on nodes", "moving"), rows), *underway(view)]))
@@ -58,7 +58,10 @@ def underway(view: ClusterView) -> list[str]:
     for move in view.moves:
         state = "being cancelled" if move.cancelled else STAGES[move.stage]
         trouble = f": {escape(move.trouble, SENTENCE_MAX)}" if move.trouble else ""
-        out += [f"group {move.group}: replica {move.replica} on node {move.to_node} is {state}{trouble}"]
+        if move.is_waiting:
+            out += [f"group {move.group}: its replica on node {move.from_node} waits to be moved{trouble}"]
+        else:
+            out += [f"group {move.group}: replica {move.replica} on node {move.to_node} is {state}{trouble}"]
     for left in view.leftovers:
         out += [
             f"group {left.group}: replica {left.replica} on node {left.node} is no longer a member and will be deleted"
@@ -224,7 +227,7 @@ def _move(values: flags.Values) -> int:
 
     def done(view: ClusterView) -> bool:
         found = view.group(group)
-        if found is None or any(move.group == group for move in view.moves):
+        if found is None or any((move.group, move.to_node) == (group, target) for move in view.moves):
             return False
         if target not in found.nodes():
             raise RequestRejected(
@@ -246,7 +249,8 @@ def _cancel(values: flags.Values) -> int:
 
     group = values["GROUP"]
     request = pb.ReshapeRequest(cancel=pb.CancelMove(group=group))
-    return change(values, request, lambda view: not any(move.group == group for move in view.moves))
+    # A drain or a repair may start another move of the group at once.
+    return change(values, request, lambda view: not any(one.group == group and one.cancelled for one in view.moves))
 
 
 LIST = Verb(

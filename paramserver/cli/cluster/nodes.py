@@ -6,6 +6,7 @@ This module defines the flags and decides when each change is complete. `changes
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 from dataclasses import asdict
 from typing import TYPE_CHECKING
@@ -53,8 +54,8 @@ def _wiped(view: ClusterView) -> set[int]:
     """Return the nodes that count as down, although a server with a new data directory waits at their address."""
     from paramserver.admin import status
 
-    down = {node.address: node.node for node in view.nodes if not node.up and node.state != "removed"}
-    found = zip(down.values(), status.ask_all(list(down)), strict=True)
+    down = {node.node: node.address for node in view.nodes if not node.up and node.state != "removed"}
+    found = zip(down, status.ask_all(list(down.values())), strict=True)
     return {n for n, one in found if isinstance(one, status.NodeReport) and (one.node, one.state) == (n, "waiting")}
 
 
@@ -95,6 +96,8 @@ def _replace(values: flags.Values) -> int:
     wanted = pb.ReplaceNode(node=old, by=new, address=address)
 
     def done(view: ClusterView) -> bool:
+        if old != new and any(move.from_node == old and move.to_node != new for move in view.moves):
+            raise _cancelled(f"the remaining replicas of node {old} move to any node with room")
         if any(move.from_node in (old, new) for move in view.moves):
             return False
         gone = view.node(old)
@@ -151,10 +154,27 @@ def _drain(values: flags.Values) -> int:
             return not any(move.cancelled for move in view.moves)
         if leaders_only:
             return not any(group.leader_node in nodes for group in view.groups)
-        return _is_empty(view, nodes[0])
+        return _is_drained(values, view, nodes[0])
 
     drains = [pb.DrainNode(node=node, leaders_only=leaders_only, undo=undo) for node in nodes]
     return change(values, [pb.ReshapeRequest(drain=one) for one in drains], done)
+
+
+def _is_drained(values: flags.Values, view: ClusterView, node: int) -> bool:
+    """Return whether the node is empty. Raises `RequestRejected` if its drain has ended without that result."""
+    from paramserver.admin.requests import RequestRejected, Unreachable
+    from paramserver.v1 import paramserver_pb2 as pb
+
+    is_moving = any(node in (move.from_node, move.to_node) for move in view.moves)
+    if not is_moving and not any(node in group.nodes() for group in view.groups):
+        return True
+    if (record := view.node(node)) is not None and record.state not in ("draining", "removed"):
+        raise RequestRejected(f"the drain of node {node} was undone", "repeat the command to drain it again")
+    if not view.moves:
+        # A leader of 0.10.0 lists no waiting moves, and starts them only on request.
+        with contextlib.suppress(Unreachable):
+            changes.admin_of(values).rebalance(pb.Rebalance(drain_only=True))
+    return False
 
 
 def _node_of(data_dir: str) -> int:
@@ -175,7 +195,7 @@ def _check_drain(values: flags.Values, problems: list[str]) -> None:
     if values["leaders_only"] and values["undo"]:
         problems.append("--leaders-only and --undo: choose one")
     if values["no_wait"] and len(values["NODE"] or ()) > 1 and not values["leaders_only"] and not values["undo"]:
-        problems.append("--no-wait needs a single node: to drain several nodes, this command must keep running")
+        problems.append("--no-wait needs a single node: run the command once for each node")
 
 
 LIST = Verb(
@@ -231,7 +251,8 @@ class _Drain(Verb):
 
 
 DRAIN = _Drain(
-    "Move the leaderships and replicas of nodes to other nodes. The nodes stay empty until --undo.",
+    "Move the leaderships and replicas of nodes to other nodes. The nodes stay empty until --undo.\n"
+    "Any number of drains can run at once, and the cluster finishes them even if the command exits.",
     f"examples:\n  paramserver node drain 3 {SOME} --dry-run\n  paramserver node drain 3 {SOME} --leaders-only\n"
     f"  paramserver node drain 4 5 6 {SOME}\n  paramserver node drain --data-dir /var/lib/paramserver {SOME}\n",
     (

@@ -2,7 +2,7 @@
 
 Replicas are moved in rounds. The leader of the metadata group plans each round from the cluster's current state. This
 command only repeats its request and prints the progress. You can therefore safely interrupt the command, run it again,
-or run two copies at the same time.
+or run two copies at the same time. A drain continues without the command, unless that leader is older than 0.11.0.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ POLL_S = 0.3
 SILENT_S = 15.0
 """How long a node may fail to respond before the command gives up. A node that loads a snapshot can be slow."""
 RESUME = "moves that have started continue in the background; repeat the command to finish"
+RESUME_DRAIN = "a recorded drain continues in the background; repeat the command to wait for it"
 
 
 def in_rounds(values: flags.Values, wanted: Any) -> int:
@@ -35,6 +36,7 @@ def in_rounds(values: flags.Values, wanted: Any) -> int:
 
     stream = sys.stderr if values["json"] else sys.stdout
     admin, dry_run = changes.admin_of(values), values["dry_run"]
+    resume = RESUME_DRAIN if wanted.drain_only else RESUME
     try:
         if dry_run:
             last = admin.rebalance(wanted, dry_run=True)
@@ -47,7 +49,7 @@ def in_rounds(values: flags.Values, wanted: Any) -> int:
     except KeyboardInterrupt:
         if dry_run:
             raise
-        raise CommandError("interrupted", RESUME, code=codes.INTERRUPTED) from None
+        raise CommandError("interrupted", resume, code=codes.INTERRUPTED) from None
     if dry_run or last.settled:
         if not planned.steps:
             print(f"  waiting: {escape(last.waiting)}" if last.waiting else "  nothing to do", file=stream)
@@ -57,7 +59,7 @@ def in_rounds(values: flags.Values, wanted: Any) -> int:
         done = last.settled and not dry_run
         print(json.dumps({**asdict(planned), "result": last.outcome, "dry_run": dry_run, "done": done}))
     if not dry_run and not last.settled:
-        raise CommandError(f"the command did not finish within {values['timeout']:g} s", RESUME, code=codes.LATER)
+        raise CommandError(f"the command did not finish within {values['timeout']:g} s", resume, code=codes.LATER)
     return codes.OK
 
 
@@ -81,7 +83,7 @@ def _run(admin: Admin, wanted: Any, deadline: float, stream: TextIO) -> tuple[Pl
                 once(f"waiting for a change from another command: {last.waiting}", said, stream)
             view = admin.members()
             changes.tell_moves(view, said, stream)
-            if left := len(view.moves) + last.moves_left:
+            if left := sum(not move.is_waiting for move in view.moves) + last.moves_left:
                 once(f"moves left: {left}", said, stream)
         except RequestRejected as refused:
             silent = refused.condition == Condition.NODE_SILENT

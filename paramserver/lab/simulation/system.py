@@ -332,7 +332,8 @@ class SystemLoad:
         models = [model.spec.name for model in machine.models.values()]
         if models != [self.training.spec.name]:
             raise Violated(f"node {node}: group 0 holds the models {models}")
-        sessions = sum(machine.session(session) is not None for session in range(1, 10_000))
+        # The metadata group's leader opens sessions of its own for the moves of a drain.
+        sessions = sum(one.name != "group 0" for one in filter(None, map(machine.session, range(1, 10_000))))
         if sessions > len(self._workers) + self._reshaped + self._changing:
             raise Violated(f"node {node}: group 0 holds {sessions} sessions of {len(self._workers)} workers")
 

@@ -73,7 +73,7 @@ from paramserver.server.catalogue.sessions import CommandResult, NotApplied, Ses
 from paramserver.server.catalogue.state import AccessToken, ModelId, ModelRecord, NodeRecord, SessionId
 from paramserver.server.catalogue.tokens.records import RevokeToken
 from paramserver.server.defaults import LEASE_MS
-from paramserver.server.features import REVISED_TABLES
+from paramserver.server.features import DRAINS, REVISED_TABLES
 from paramserver.wire.protos import RankView
 
 log = logging.getLogger(__name__)
@@ -236,7 +236,7 @@ class CatalogueLeader:
             )
         cuts = Cuts(self._machine, node_client, reconciler, self.backups.commit) if node_client is not None else None
         healer = None
-        if administration is not None and self._heal_after_s:
+        if administration is not None:
             healer = Healer(
                 administration,
                 lambda: self._machine.placement,
@@ -282,6 +282,8 @@ class CatalogueLeader:
             self.barriers.waiting.wake()
             if self._leadership.administration is not None:
                 self._leadership.administration.mover.poke()
+            if self._leadership.healer is not None:
+                self._leadership.healer.poke()
 
     def restored(self, index: int) -> None:
         pass
@@ -436,9 +438,15 @@ class CatalogueLeader:
         async def commit(reshape: Reshape) -> CommandResult:
             return await self.commit_for(caller, reshape)
 
-        async with administration.turn(request):
-            plan = await administration.plan(request, dry_run=dry_run)
-            return Reshaped(plan, () if dry_run else tuple(await administration.carry_out(plan, commit)))
+        if dry_run:
+            return Reshaped(await administration.plan(request, dry_run=True))
+        plan, moves = await administration.execute(request, commit)
+        return Reshaped(plan, tuple(moves))
+
+    def drain_obstacle(self, node: NodeId) -> str:
+        """Return why a replica of this draining node has no target, or an empty string."""
+        healer = self.require_leadership().healer
+        return "" if healer is None else healer.obstacles.get(node, "")
 
     async def join(self, founders: Collection[NodeId], address: str, uuid: bytes) -> NodeId:
         """Return the number of a server that joins automatically, and record the server if it is new."""
@@ -485,7 +493,7 @@ class CatalogueLeader:
         return closed + leadership.reconciler.troubles() + moving + healing + maintenance
 
     def healing_state(self) -> str:
-        """Return "off" or the `Healer.state`, or an empty string if this node does not lead."""
+        """Return the `Healer.state`, or an empty string if this node does not lead."""
         if self._leadership is None:
             return ""
         return "off" if self._leadership.healer is None else self._leadership.healer.state
@@ -533,7 +541,15 @@ class CatalogueLeader:
         machine = self._machine
         mover = Mover(lambda: machine.placement, lambda: machine.groups, node_client, commit, self._target_patience_s)
         outdated_nodes = frozenset if self._witness is None else self._witness.outdated_nodes
-        return Administration(machine, node_client, mover, self._cluster, self._check_streams, outdated_nodes)
+        return Administration(
+            machine,
+            node_client,
+            mover,
+            self._cluster,
+            self._check_streams,
+            outdated_nodes,
+            all_resume_drains=lambda: not self.lacking(DRAINS),
+        )
 
     def _administering(self) -> Administration:
         administration = self.require_leadership().administration

@@ -12,6 +12,7 @@ from paramserver.common.errors import invalid
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
+from paramserver.server.catalogue.placement import draining
 from paramserver.server.catalogue.placement.administration import (
     AddNode,
     AdminRequest,
@@ -25,7 +26,7 @@ from paramserver.server.catalogue.placement.administration import (
 from paramserver.server.catalogue.placement.observations import ObservedGroup
 from paramserver.server.catalogue.placement.planning import RebalanceProgress
 from paramserver.server.catalogue.placement.rebalancing import Rebalance
-from paramserver.server.catalogue.placement.records import NODES_MAX
+from paramserver.server.catalogue.placement.records import NODES_MAX, Stage
 from paramserver.server.catalogue.sessions import SessionProof
 from paramserver.server.config import split_address
 from paramserver.server.rpc.calls import Context
@@ -66,7 +67,8 @@ class ReshapeService:
                     trouble=mover.trouble_of(move),
                 )
                 for move in placement.moves.values()
-            ],
+            ]
+            + [self._waiting(one) for one in draining.waiting_moves(placement, survey)],
             leftovers=[
                 pb.LeftoverDescription(
                     group=one.group, replica=one.replica, node=one.node, trouble=mover.trouble_of(one)
@@ -75,6 +77,20 @@ class ReshapeService:
             ],
             behind=mover.behind(),
             founding=placement.facts.founding.id,
+        )
+
+    def _waiting(self, move: draining.WaitingMove) -> pb.MoveDescription:
+        """Describe a move without a number or a target.
+
+        Clients of 0.10.0 wait until no move of the node is listed, and know only the stages of recorded moves.
+        """
+        obstacle = self._leader.drain_obstacle(move.node) if move.has_leader else "the group has no leader"
+        return pb.MoveDescription(
+            group=move.group,
+            from_node=move.node,
+            stage=Stage.CREATE.name.lower(),
+            why=f"drain node {move.node}",
+            trouble=obstacle or "other moves come first",
         )
 
     async def reshape(self, request: pb.ReshapeRequest, context: Context = None) -> pb.ReshapeResponse:

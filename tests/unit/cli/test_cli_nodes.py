@@ -100,8 +100,9 @@ def test_json_result_goes_to_stdout_and_progress_to_stderr(
     assert captured.err.endswith("done\n")
 
 
-MOVING = replace(HEALTHY, moves=(move(7, 1, 3, 4),))
-EMPTIED = replace(HEALTHY, groups=(group(1, 1, 1, 2, 4),))
+DRAINING = replace(HEALTHY, nodes=(node(1, leads=1), node(2), node(3, state="draining")))
+MOVING = replace(DRAINING, moves=(move(7, 1, 3, 4),))
+EMPTIED = replace(DRAINING, groups=(group(1, 1, 1, 2, 4),))
 
 
 @pytest.mark.parametrize(
@@ -135,7 +136,7 @@ def test_command_waits_until_the_change_is_complete(
     assert capsys.readouterr().out.endswith("done\n")
 
 
-@pytest.mark.parametrize("args", [("replace", "3", "3=h:3"), ("replace", "3", "4"), ("drain", "3")], ids=" ".join)
+@pytest.mark.parametrize("args", [("replace", "3", "3=h:3"), ("replace", "3", "4")], ids=" ".join)
 def test_command_fails_if_its_moves_were_cancelled(
     admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str], args: tuple[str, ...]
 ) -> None:
@@ -145,6 +146,45 @@ def test_command_fails_if_its_moves_were_cancelled(
     captured = capsys.readouterr()
     assert "a move was cancelled" in captured.err
     assert "done" not in captured.out
+
+
+WAITING = replace(DRAINING, moves=(move(0, 1, 3, 0, replica=0, stage="create", trouble="other moves come first"),))
+
+
+def test_drain_waits_for_its_turn_and_for_a_move_to_its_node(
+    admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]
+) -> None:
+    admin.views = (WAITING, MOVING, replace(EMPTIED, moves=(move(8, 1, 2, 3),)), EMPTIED)
+    assert (command("node", "drain", "3"), admin.asked, len(admin.changes)) == (codes.OK, 4, 1)
+    assert "group 1: its replica on node 3 waits to be moved (other moves come first)" in capsys.readouterr().out
+
+
+def test_drain_asks_an_older_leader_to_continue(admin: ScriptedAdmin) -> None:
+    """That leader lists no move, although the node still has a voter."""
+    admin.views = (MOVING, DRAINING, EMPTIED)
+    with patch.object(admin, "rebalance", create=True) as rebalance:
+        assert command("node", "drain", "3") == codes.OK
+    assert [call.args[0].drain_only for call in rebalance.call_args_list] == [True]
+
+
+def test_drain_fails_if_it_is_undone(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
+    admin.views = (MOVING, replace(HEALTHY, nodes=(node(1), node(2), node(3))))
+    assert command("node", "drain", "3") == codes.REFUSED
+    assert "the drain of node 3 was undone" in capsys.readouterr().err
+
+
+def test_drain_gives_a_silent_node_a_moment(admin: ScriptedAdmin) -> None:
+    admin.views = (EMPTIED,)
+    silent = RequestRejected("node 4 not responding", code="FAILED_PRECONDITION", condition="NODE_SILENT")
+    with patch.object(admin, "change", side_effect=[silent, PLANNED]):
+        assert command("node", "drain", "3") == codes.OK
+    admin.answer = silent
+    assert command("node", "drain", "3", "--timeout", "0.1") == codes.REFUSED
+
+
+def test_replace_fails_if_the_replicas_go_elsewhere(admin: ScriptedAdmin) -> None:
+    admin.views = (MOVING, WAITING)
+    assert command("node", "replace", "3", "4") == codes.REFUSED
 
 
 def test_timeout_reports_that_the_change_continues(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:

@@ -29,7 +29,7 @@ from paramserver.server.catalogue.placement.rebalancing import Rebalance
 from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Leftover, Placement, Reshape
 from paramserver.server.catalogue.placement.replica_moves import Mover
 from paramserver.server.catalogue.sessions import CommandResult
-from paramserver.server.catalogue.state import ModelRecord, NodeRecord
+from paramserver.server.catalogue.state import ModelRecord, NodeRecord, NodeState
 
 log = logging.getLogger(__name__)
 
@@ -86,6 +86,7 @@ AdminRequest: TypeAlias = (
     AddNode | RemoveNode | ReplaceNode | DrainNode | MoveReplica | CancelMove | TransferTo | Rebalance
 )
 
+Commit: TypeAlias = Callable[[Reshape], Awaitable[CommandResult]]
 CheckStreams: TypeAlias = Callable[[ModelRecord, int, int], None]
 """Checks that a model's workers can still open their push streams after a change, and raises `Refusal` if not. The
 arguments are the model and the number of nodes that host its groups, before and after the change.
@@ -103,20 +104,41 @@ class Administration:
         cluster: bytes,
         check_streams: CheckStreams = lambda *_: None,
         outdated_nodes: Callable[[], frozenset[NodeId]] = frozenset,
+        all_resume_drains: Callable[[], bool] = lambda: True,
     ) -> None:
         self._machine = machine
         self._node_client = node_client
         self._cluster = cluster
         self._check_streams = check_streams
         self._outdated_nodes = outdated_nodes
+        self._all_resume_drains = all_resume_drains
+        self._regroups = 0
+        """How many changes of voters this leader has attempted without a move."""
         self.mover = mover
         self._footprints = Footprints()
         self.turns = asyncio.Lock()
-        """Serializes the rebalances, replacements and repairs."""
+        """Serializes the requests and repairs that start moves."""
 
     def turn(self, request: AdminRequest) -> contextlib.AbstractAsyncContextManager[None]:
         """Return the lock to hold from `plan` through `carry_out`, so that repeated requests take turns."""
-        return self.turns if isinstance(request, Rebalance | ReplaceNode) else contextlib.nullcontext()
+        return self.turns if isinstance(request, Rebalance | ReplaceNode | MoveReplica) else contextlib.nullcontext()
+
+    async def execute(self, request: AdminRequest, commit: Commit) -> tuple[PlacementPlan, list[int]]:
+        """Plan the request and carry it out. Return the plan, and the numbers of the moves that it has started."""
+        if not _drained_by(request):
+            async with self.turn(request):
+                plan = await self.plan(request)
+                return plan, await self.carry_out(plan, commit)
+        # Drains take turns, so that each is checked together with the earlier ones. They arrive in batches and a survey
+        # can take a second, so the survey precedes the turn.
+        changes = self._machine.placement.next_move, self._regroups
+        earlier, survey = await self.observe()
+        async with self.turns:
+            placement = self._machine.placement.with_moves_of(earlier)
+            plan = self._drain(placement, survey, request, may_start=changes == (placement.next_move, self._regroups))
+            if isinstance(request, Rebalance) and plan.reshape is None:
+                plan = replace(plan, steps=())  # The client polls with this request, and has printed the forecast.
+            return plan, await self.carry_out(plan, commit)
 
     async def survey(self) -> Survey:
         return await self._node_client.survey(self._machine.nodes.values(), self._machine.groups)
@@ -128,6 +150,7 @@ class Administration:
         models = self._machine.models.values()
         reserved, stored = self._footprints.total(models), self._footprints.total(models, on_disk=True)
         survey = replace(survey, reserved=reserved, stored=stored, outdated=self._outdated_nodes())
+        survey = replace(survey, all_resume_drains=self._all_resume_drains())
         return self._machine.placement.with_moves_of(before), survey
 
     async def plan(self, request: AdminRequest, *, dry_run: bool = False) -> PlacementPlan:
@@ -138,11 +161,13 @@ class Administration:
         if newcomer is not None:
             survey = survey.with_capacity_of(newcomer)
         match request:
+            case Rebalance(drain_only=True) | DrainNode(leaders_only=False, undo=False):
+                return self._drain(placement, survey, request)
             case Rebalance():
                 if before.directory != placement.directory:  # The cluster changed during the survey.
                     return await self.plan(request, dry_run=dry_run)
                 plan = self._with_enough_streams(rebalancing.plan(placement, survey, request, dry_run=dry_run), survey)
-                return plan if request.drain_only else self._with_advice(plan, placement)
+                return self._with_advice(plan, placement)
             case AddNode(address=address):
                 return planning.add(placement, survey, _present(newcomer), address)
             case RemoveNode(node):
@@ -152,10 +177,8 @@ class Administration:
                 return replacing.replace_node(placement, survey, node, new)
             case DrainNode(node, undo=True):
                 return planning.undo_drain(placement, survey, node)
-            case DrainNode(node, leaders_only=True):
-                return planning.drain_leaders(placement, survey, node)
             case DrainNode(node):
-                return self._with_enough_streams(draining.drain(placement, survey, node), survey)
+                return planning.drain_leaders(placement, survey, node)
             case MoveReplica(group, from_node, to_node):
                 return planning.move(placement, survey, group, from_node, to_node)
             case CancelMove(group):
@@ -163,7 +186,7 @@ class Administration:
             case TransferTo(group, to_node):
                 return planning.transfer(placement, survey, group, to_node)
 
-    async def carry_out(self, plan: PlacementPlan, commit: Callable[[Reshape], Awaitable[CommandResult]]) -> list[int]:
+    async def carry_out(self, plan: PlacementPlan, commit: Commit) -> list[int]:
         """Record the plan and transfer leaderships. Return the numbers of the moves that now run in the background."""
         if plan.obsolete:
             # A group has one move at a time, so the plan cannot be recorded yet. The caller's retry plans again.
@@ -190,6 +213,15 @@ class Administration:
 
     # --- helpers
 
+    def _drain(
+        self, placement: Placement, survey: Survey, request: AdminRequest, *, may_start: bool = True
+    ) -> PlacementPlan:
+        numbers = _drained_by(request) or [n for n, node in placement.nodes.items() if node.state is NodeState.DRAINING]
+        plan = draining.plan(placement, survey, numbers, may_start=may_start)
+        if isinstance(request, DrainNode) and not plan.steps:
+            return replace(plan, steps=(f"nothing more: node {request.node} receives no replicas and has no voter",))
+        return plan if plan.reshape is None else self._with_enough_streams(plan, survey)
+
     def _with_enough_streams(self, plan: PlacementPlan, survey: Survey) -> PlacementPlan:
         """Return the plan, or raise `Refusal` if some model's ranks could not all open their streams afterwards.
 
@@ -198,7 +230,7 @@ class Administration:
         now = {group: observed.voter_nodes() for group, observed in survey.groups.items()}
         for model in self._machine.models.values():
             before, after = (
-                len({node for group in model.groups for node in layout[group]} & survey.up)
+                len({node for group in model.groups for node in layout.get(group, ())} & survey.up)
                 for layout in (now, {**now, **plan.layout})
             )
             self._check_streams(model, before, after)
@@ -230,6 +262,8 @@ class Administration:
         except Refusal as refusal:
             message = f"the voters of group {observed.group} were not changed yet: {refusal.message}"
             raise Refusal(Reason.NOT_READY, message) from None
+        finally:
+            self._regroups += 1
         removed = [(one, observed.node_of(one)) for one in observed.configuration.voters if one not in voters]
         strays = [Leftover(observed.group, one, node, self._node(node).node_uuid) for one, node in removed]
         await asyncio.gather(*map(self._delete, strays))
@@ -277,6 +311,16 @@ class Administration:
                 hint=f"start a server for it, and give its address: {number}=host:port",
             )
         return node
+
+
+def _drained_by(request: AdminRequest) -> tuple[NodeId, ...]:
+    """Return the nodes of a request that does nothing but drain them."""
+    match request:
+        case DrainNode(node, leaders_only=False, undo=False):
+            return (node,)
+        case Rebalance(drain=nodes, drain_only=True):
+            return nodes
+    return ()
 
 
 def _present(newcomer: UnregisteredNode | None) -> UnregisteredNode:

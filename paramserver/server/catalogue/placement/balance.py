@@ -14,7 +14,7 @@ Each round improves one goal without harming a goal of higher priority. A rebala
 resumed without a stored plan. When a replica moves off a node, the freed memory is not used until the next round. The
 changes of one round are therefore safe in any order.
 
-Healing pursues the same goals up to the fourth, with the same methods, so neither undoes the other's work.
+Healing and drains pursue the same goals up to the fourth, with the same methods, so none undoes another's work.
 """
 
 from __future__ import annotations
@@ -132,6 +132,10 @@ class Balance:
         zone = self._hosts[node].zone
         return f"zone {zone}" if zone else f"the machine of node {node}"
 
+    def describe_fullest_domain(self, voters: Voters) -> str:
+        zones = [self._zones[node] for node in voters]
+        return self.describe_domain(max(voters, key=lambda node: zones.count(self._zones[node])))
+
     def can_spread(self, voters: int) -> bool:
         """Return whether this many voters can be placed on `targets` so that the group survives the loss of any one
         zone.
@@ -154,11 +158,15 @@ class Balance:
 
     def count(self, group: GroupId, source: NodeId, target: NodeId) -> None:
         """Account for a move. `source` is 0 for an additional replica."""
-        self.used[target] += self._sizes[group]
-        self.on_disk[target] += self._stored[group]
+        self.occupy(group, target)
         for node, sign in ((source, -1), (target, 1)):
             self._kept[node] += sign * self._sizes[group]
             self._load[node] += sign * self._weights[group]
+
+    def occupy(self, group: GroupId, node: NodeId) -> None:
+        """Account for the room that a replica takes, even if it is about to move away."""
+        self.used[node] += self._sizes[group]
+        self.on_disk[node] += self._stored[group]
 
     def fits(self, group: GroupId, node: NodeId) -> bool:
         host, size, stored = self._hosts[node], self._sizes[group], self._stored[group]
@@ -188,7 +196,7 @@ class Balance:
         best = self.best_move(group, sources, targets) if crowding else None
         return best[1:] if best is not None and best[0] < crowding else None
 
-    def shrunk(self, voters: Voters, *, leaving_first: bool = False, keep: Collection[NodeId] = ()) -> Voters:
+    def shrunk(self, voters: Voters, *, keep: Collection[NodeId] = ()) -> Voters:
         """Choose the three voters to keep when a group shrinks, including those in `keep` if possible.
 
         The other voters are removed in a single change, so that the group does not pass through a state with four
@@ -198,20 +206,16 @@ class Balance:
         def faults(kept: Voters) -> tuple[int, ...]:
             leaving = sum(self._hosts[node].leaving for node in kept)
             down = sum(not self._hosts[node].up for node in kept)
-            return len(set(keep) - set(kept)), leaving * leaving_first, down, self.crowding(kept), leaving
+            endangers = self._shortfall(kept) > 0 and not self._shortfall(voters)
+            return len(set(keep) - set(kept)), down, endangers, self.crowding(kept), leaving
 
         return min(combinations(voters, DATA_REPLICAS), key=faults)
 
-    def size(self, group: GroupId, *, drain_only: bool) -> int:
+    def size(self, group: GroupId) -> int:
         """Return the number of voters that the group should have."""
         present = len(self._layout[group])
-        staying = sum(not host.leaving for host in self._hosts.values())
         if group != CATALOGUE_GROUP or len(self.targets) < DATA_REPLICAS:
-            return present if drain_only else max(present, min(DATA_REPLICAS, len(self.targets)))
-        if drain_only:
-            zoned = self.can_spread(DATA_REPLICAS)
-            too_many = present > DATA_REPLICAS and (present > staying or (zoned and not self.can_spread(present)))
-            return DATA_REPLICAS if too_many else present
+            return max(present, min(DATA_REPLICAS, len(self.targets)))
         # Voters are added one at a time, so each intermediate size must survive the loss of a zone. With exactly three
         # zones, the group therefore stays at three voters. Five voters (2+2+1) would be safe, but four voters (2+1+1)
         # need a quorum of three, which the loss of the first zone would break.
@@ -228,30 +232,23 @@ class Balance:
         was_large = initial_size > DATA_REPLICAS if has_domains else initial_size == CATALOGUE_VOTERS_MAX
         if was_large and self._may_grow_to([CATALOGUE_VOTERS_MAX]):
             return CATALOGUE_VOTERS_MAX
-        size = self.size(group, drain_only=False)
+        size = self.size(group)
         return size if has_domains and size >= DATA_REPLICAS else min(size, len(self._layout[group]))
 
     def _change(self, group: GroupId, *, drain_only: bool) -> Voters:
-        voters, size = self._layout[group], self.size(group, drain_only=drain_only)
-        if len(voters) > size:
+        voters, size = self._layout[group], self.size(group)
+        if len(voters) > size and not drain_only:
             return self.shrunk(voters)
-        move = self._drain(group)
-        if move is None and not drain_only and not any(self._hosts[node].leaving for node in voters):
+        if any(self._hosts[node].leaving for node in voters):
+            if kept := self.shrunk_for_drain(group):
+                return kept
+            move = self.draining_move(group)
+        else:
             move = self._repair(group, size) or self._even_out(group)
         if move is None:
             return voters
         self.count(group, *move)
         return _moved(voters, *move)
-
-    def _drain(self, group: GroupId) -> tuple[NodeId, NodeId] | None:
-        voters = self._layout[group]
-        leaving = [node for node in voters if self._hosts[node].leaving]
-        # Move dead voters first, because each of them brings the group one failure closer to losing its quorum.
-        for sources in ([node for node in leaving if not self._hosts[node].up], leaving):
-            best = self.best_move(group, sources) if sources else None
-            if best is not None and (best[0] <= self.crowding(voters) or not self.can_spread(len(voters))):
-                return best[1:]
-        return None
 
     def _repair(self, group: GroupId, size: int) -> tuple[NodeId, NodeId] | None:
         """Find a move that separates crowded voters, adds a missing voter, or relieves a node that is too full."""
@@ -282,12 +279,68 @@ class Balance:
                 return source, target
         return None
 
+    # --- drains
+
+    def groups_to_drain(self) -> list[GroupId]:
+        """Return the groups with voters on leaving nodes.
+
+        The groups that would lose their majority with these nodes come first. Among them, the metadata group leads,
+        because no other group can be repaired without it. The groups that the fewest moves can save follow.
+        """
+
+        def urgency(group: GroupId) -> tuple[int, ...]:
+            shortfall = self._shortfall(self._layout[group])
+            return not shortfall, group != CATALOGUE_GROUP, shortfall, -self._weights[group], group
+
+        held = [group for group, voters in self._layout.items() if any(self._hosts[node].leaving for node in voters)]
+        return sorted(held, key=urgency)
+
+    def shrunk_for_drain(self, group: GroupId, lagging: Collection[NodeId] = ()) -> Voters:
+        """Return the three voters to keep if the remaining nodes or zones are too few for more, or else nothing."""
+        voters = self._layout[group]
+        if len(voters) <= DATA_REPLICAS or len(self.targets) < DATA_REPLICAS:
+            return ()
+        free = sum(node not in voters and self.fits(group, node) for node in self.targets)
+        lacks_nodes = free < sum(self._hosts[node].leaving for node in voters)
+        lacks_zones = self.can_spread(DATA_REPLICAS) and not self.can_spread(len(voters))
+        healthy = {node for node in voters if self._hosts[node].up and node not in lagging}
+        is_due = (lacks_nodes or lacks_zones) and len(healthy) >= DATA_REPLICAS
+        return self.shrunk(voters, keep=healthy) if is_due else ()
+
+    def draining_move(
+        self,
+        group: GroupId,
+        targets: Sequence[NodeId] | None = None,
+        *,
+        lagging: Collection[NodeId] = (),
+        unsteady: Collection[NodeId] = (),
+    ) -> tuple[NodeId, NodeId] | None:
+        """Return (source, target) for the best move off a leaving node, or None if no target has room.
+
+        Even a crowded zone is better than a node that leaves. So is a node that is in maintenance or `unsteady`, but
+        such a node is chosen only if no other target is as good.
+        """
+        leaving = [node for node in self._layout[group] if self._hosts[node].leaving]
+        # Move failing voters first, because each of them brings the group one failure closer to losing its quorum.
+        sources = [node for node in leaving if not self._hosts[node].up or node in lagging] or leaving
+        targets = self.targets if targets is None else targets
+        reliable = [node for node in targets if self._hosts[node].leads and node not in unsteady]
+        options = filter(None, (self.best_move(group, sources, some) for some in (reliable, targets)))
+        best = min(options, key=lambda option: option[0], default=None)
+        return None if best is None else best[1:]
+
+    def _shortfall(self, voters: Voters) -> int:
+        """Return how many voters a majority would lack without the nodes that leave or are down."""
+        staying = sum(self._hosts[node].up and not self._hosts[node].leaving for node in voters)
+        return max(0, len(voters) // 2 + 1 - staying)
+
     # --- all groups
 
     def next_round(self, *, drain_only: bool) -> Layout:
         """Return the groups to change next, with their new voters. Leaders are balanced once no replica has to move."""
         changes = {}
-        for group in sorted(self._layout, key=lambda group: (-self._weights[group], group)):
+        heaviest_first = sorted(self._layout, key=lambda group: (-self._weights[group], group))
+        for group in self.groups_to_drain() if drain_only else heaviest_first:
             if (voters := self._change(group, drain_only=drain_only)) != self._layout[group]:
                 changes[group] = voters
         return changes if changes or drain_only else self._relayed() or self._reordered()

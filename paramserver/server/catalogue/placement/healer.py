@@ -1,36 +1,44 @@
 """Watches the nodes on the leader of the metadata group (group 0), and starts the repairs that `healing.py` chooses.
 
-The absences and the moves are recorded in group 0, so the next leader continues where this one stops.
+The absences, the drains and the moves are recorded in group 0, so the next leader continues where this one stops.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from paramserver.common.errors import Refusal
-from paramserver.server.catalogue.placement import absences, healing
+from paramserver.consensus.core.interface import NodeId
+from paramserver.server.catalogue.placement import absences, draining, healing
 from paramserver.server.catalogue.placement.absences import Delays, Sample
 from paramserver.server.catalogue.placement.administration import Administration
 from paramserver.server.catalogue.placement.facts import Absences
-from paramserver.server.catalogue.placement.healing import Repair
+from paramserver.server.catalogue.placement.healing import Kind, Repair
 from paramserver.server.catalogue.placement.observations import Survey
 from paramserver.server.catalogue.placement.records import Placement, Reshape
 from paramserver.server.catalogue.sessions import CommandResult
+from paramserver.server.catalogue.state import NodeState
 
 log = logging.getLogger(__name__)
 
 CHECK_S = 5.0
 ALERT_CHECK_S = 1.0
 """The interval between checks at the start of a term, during repairs, and while some node has lagging voters."""
+DRAIN_CHECK_S = 0.2
+"""The interval while a drain makes progress. Its machine may have only seconds left."""
 CHECKS_PER_DELAY = 4
 """With a short `--heal-after`, the intervals shrink so that this many checks fit into it."""
 
 
 class Healer:
-    """Heals during one term. `commit` records a change or raises `Refusal`, and `record` stores the absences."""
+    """Heals during one term. `commit` records a change or raises `Refusal`, and `record` stores the absences.
+
+    If `heal_after_s` is 0, the healer only works off drains.
+    """
 
     def __init__(
         self,
@@ -55,10 +63,17 @@ class Healer:
         self._waiting_directory = 0
         """The version of the cluster directory for which `_waiting` holds."""
         self._repairing = False
+        self._draining: set[NodeId] = set()
+        self._drains_changed = asyncio.Event()
+        self._is_hurried = False
+        self.obstacles: Mapping[NodeId, str] = {}
+        """For each draining node, why one of its replicas has no target."""
 
     @property
     def state(self) -> str:
-        """One of "repairing", "waiting" and "idle"."""
+        """One of "off", "repairing", "waiting" and "idle"."""
+        if not self._heal_after_s:
+            return "off"
         return "repairing" if self._activities() else "waiting" if self.lines() else "idle"
 
     def lines(self) -> list[str]:
@@ -70,10 +85,20 @@ class Healer:
         left = Counter(move.why for move in self._placement().moves.values() if move.is_healing)
         return [f"{why}; moves left: {count}" for why, count in left.items()]
 
+    def poke(self) -> None:
+        """Check at once if a drain has begun or ended."""
+        found = {number for number, node in self._placement().nodes.items() if node.state is NodeState.DRAINING}
+        if found != self._draining:
+            self._draining, self._is_hurried = found, bool(found)
+            self._drains_changed.set()
+
     async def run(self) -> None:
+        self.poke()
         while True:
-            interval_s = ALERT_CHECK_S if self._is_alert else CHECK_S
-            await asyncio.sleep(min(interval_s, self._heal_after_s / CHECKS_PER_DELAY))
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._interval_s()):
+                    await self._drains_changed.wait()
+            self._drains_changed.clear()
             try:
                 await self._check()
             except Refusal as refusal:
@@ -81,19 +106,32 @@ class Healer:
             except Exception:  # A bug must not end healing for the rest of the term.
                 log.exception("healing failed")
 
+    def _interval_s(self) -> float | None:
+        interval_s = DRAIN_CHECK_S if self._is_hurried else ALERT_CHECK_S if self._is_alert else CHECK_S
+        if self._heal_after_s:
+            return min(interval_s, self._heal_after_s / CHECKS_PER_DELAY)
+        return interval_s if self._draining else None
+
     async def _check(self) -> None:
         before = self._placement()
         placement, survey = await self._administration.observe()
         if placement.nodes != before.nodes:  # The survey asked for the earlier data directories.
             return
-        self._count_absences(placement, survey)
-        if self._absences != placement.absences:
-            await self._record(self._absences)
-        decision = healing.decide(placement, survey, self._absences, self._delays)
+        if self._heal_after_s:
+            self._count_absences(placement, survey)
+            if self._absences != placement.absences:
+                await self._record(self._absences)
+            decision = healing.decide(placement, survey, self._absences, self._delays)
+        else:
+            decision = healing.decide_drains(placement, survey)
         self._report(placement, decision.waiting)
+        self.obstacles = decision.obstacles
+        waiting = {one.node for one in draining.waiting_moves(placement, survey)}
+        moving = {move.from_node for move in placement.moves.values()} & self._draining
+        self._is_hurried = bool(moving or waiting - decision.obstacles.keys())
         is_degraded = any(map(survey.lagging_voters, placement.nodes.values()))
         is_electing = any(not observed.serving for observed in survey.groups.values())
-        self._is_alert = is_degraded or is_electing or self._repairing or bool(decision.repairs)
+        self._is_alert = is_degraded or is_electing or self._repairing or bool(decision.repairs or waiting)
         if decision.repairs:
             await self._start(decision.repairs, before)
 
@@ -111,8 +149,14 @@ class Healer:
             if (now.nodes, now.next_move) != (planned_from.nodes, planned_from.next_move):
                 return
             for repair in repairs:
-                log.warning("healing: %s", repair.description)
-                await self._administration.carry_out(repair.plan, self._commit)
+                if repair.kind is Kind.DRAIN:
+                    log.info("%s", repair.description)
+                else:
+                    log.warning("healing: %s", repair.description)
+                try:
+                    await self._administration.carry_out(repair.plan, self._commit)
+                except Refusal as refusal:  # One group must not hold up the others.
+                    log.info("healing: %s; the next check tries again", refusal.message)
                 self._repairing = self._repairing or bool(self._activities())
 
     def _report(self, placement: Placement, waiting: tuple[str, ...]) -> None:

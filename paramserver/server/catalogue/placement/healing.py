@@ -4,6 +4,8 @@
 repairs in the order of their urgency. Healing never asks why a voter lags. A change of members needs the group's
 majority, so it is safe in any partition, and a needless one costs only a copy.
 
+The same planner empties the draining nodes (I10 drains), without a delay and even if healing is turned off.
+
 Only these things are left alone: a group without a leader, a data directory that such a group may need, and a node in
 maintenance. The functions are pure; `healer.py` calls them.
 """
@@ -11,8 +13,8 @@ maintenance. The functions are pure; `healer.py` calls them.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection
-from dataclasses import replace
+from collections.abc import Collection, Mapping
+from dataclasses import field, replace
 from enum import Enum
 
 from paramserver.common.errors import Refusal
@@ -30,6 +32,8 @@ from paramserver.server.catalogue.state import NodeRecord, NodeState
 
 COPIES_MAX = 4
 """How many replicas healing copies at once, so that the loss of a zone does not saturate the remaining servers."""
+DRAIN_COPIES_MAX = 4
+"""The same for all drains together. Without a limit, the urgent copies would share the network with all others."""
 
 
 class Kind(Enum):
@@ -38,6 +42,7 @@ class Kind(Enum):
     ADMIT = "admitting the empty data directory of node {}"
     REBUILD = "rebuilding node {}"
     REPLACE = "moving the replicas of node {} to other nodes"
+    DRAIN = "drain node {}"
     SHRINK = "keeping only three voters of group {}"
     SPREAD = "moving replicas off node {} to separate their failure domains"
     ENLARGE = "adding a voter to group {}"
@@ -58,10 +63,17 @@ class Decision:
 
     repairs: tuple[Repair, ...] = ()
     waiting: tuple[str, ...] = ()
+    obstacles: Mapping[NodeId, str] = field(default_factory=dict)
+    """For each draining node, why one of its replicas has no target."""
 
 
 def decide(placement: Placement, survey: Survey, absences: Absences, delays: Delays) -> Decision:
     return Planner(placement, replace(survey, silent=()), absences, delays).decide()
+
+
+def decide_drains(placement: Placement, survey: Survey) -> Decision:
+    """Decide like `decide`, but start no repair."""
+    return Planner(placement, replace(survey, silent=()), placement.absences, Delays.of(0)).decide_drains()
 
 
 class Planner:
@@ -78,8 +90,14 @@ class Planner:
         sound = frozenset(filter(survey.is_sound, self._nodes))
         hosts = planning.hosts_of(placement, replace(survey, up=sound))
         self._balance = Balance(hosts, planning.layout_of(placement, survey), survey.reserved, survey.stored)
+        for move in planning.continuing_moves(placement):
+            if move.group in survey.groups and move.from_node not in (0, move.to_node):
+                self._balance.occupy(move.group, move.from_node)
         copying = [move for move in placement.moves.values() if move.is_healing and self._is_led(move.group)]
         self._copies_left = COPIES_MAX - len(copying)
+        self._draining = {number for number, node in self._nodes.items() if node.state is NodeState.DRAINING}
+        self._changed: set[GroupId] = set()
+        """The groups for which a change is planned."""
         self._moves: dict[tuple[Kind, int], list[WantedMove]] = defaultdict(list)
         self._repairs: list[Repair] = []
         self._reasons: dict[NodeId, str] = {}
@@ -92,17 +110,28 @@ class Planner:
         degraded = [observed for observed in groups if self._lagging_in(observed)]
         for observed in degraded:
             self._restore(observed)
+        self._drain()
+        # A voter that has missed the survey may keep up, but its zone and its machine are unknown.
+        staying = self._survey.up - self._draining
         for observed in groups:
-            # A voter that has missed the survey may keep up, but its zone and its machine are unknown.
-            if observed not in degraded and self._survey.up.issuperset(observed.voter_nodes()):
+            if observed not in degraded and staying.issuperset(observed.voter_nodes()):
                 self._improve(observed)
-        for (kind, subject), moves in self._moves.items():
-            self._record(kind, subject, moves=tuple(moves))
         self._delete_former_replicas({observed.group for observed in groups})
         for node in self._nodes.values():
             self._expire(node)
+        return self._decision(self._nodes)
+
+    def decide_drains(self) -> Decision:
+        self._drain()
+        return self._decision(self._draining)
+
+    def _decision(self, explained: Collection[NodeId]) -> Decision:
+        for (kind, subject), moves in self._moves.items():
+            self._record(kind, subject, moves=tuple(moves))
         repairs = sorted(self._repairs, key=lambda repair: list(Kind).index(repair.kind))
-        return Decision(tuple(repairs), tuple(filter(None, map(self._why_waiting, self._nodes.values()))))
+        waiting = [self._why_waiting(self._nodes[number]) for number in sorted(explained)]
+        obstacles = {number: reason for number, reason in self._reasons.items() if number in self._draining}
+        return Decision(tuple(repairs), tuple(filter(None, waiting)), obstacles)
 
     # --- what is left alone
 
@@ -162,6 +191,33 @@ class Planner:
         self._move(Kind.REBUILD, observed, node, node)
         return True
 
+    def _drain(self) -> None:
+        """Move one voter of each group off the draining nodes, beginning with the groups that depend on them."""
+        balance, copies_left = self._balance, self._drain_copies_left()
+        unsteady = {node for node in self._nodes if not self._is_steady(node)}
+        for group in balance.groups_to_drain():
+            observed = self._survey.groups[group]
+            leaving = sorted(self._draining.intersection(observed.voter_nodes()))
+            if not leaving or group in self._changed or not self._may_change(observed):
+                continue
+            lagging = self._lagging_in(observed)
+            if kept := balance.shrunk_for_drain(group, lagging):
+                self._shrink(observed, kept, Kind.DRAIN)
+            elif copies_left > 0:
+                free = [node for node in balance.targets if not observed.at(node)]
+                targets = [node for node in free if self._survey.leader_reaches(observed, node)]
+                if move := balance.draining_move(group, targets, lagging=lagging, unsteady=unsteady):
+                    self._plan_move(Kind.DRAIN, observed, *move)
+                    copies_left -= 1
+                else:
+                    self._reasons = dict.fromkeys(leaving, self._why_no_target(observed)) | self._reasons
+
+    def _drain_copies_left(self) -> int:
+        if not self._survey.all_resume_drains:  # An older leader finishes only the moves that are recorded.
+            return len(self._survey.groups)
+        moves = [move for move in planning.continuing_moves(self._placement) if move.from_node in self._draining]
+        return DRAIN_COPIES_MAX - sum(self._is_led(move.group) and move.to_node in self._survey.up for move in moves)
+
     def _improve(self, observed: ObservedGroup) -> None:
         """Make a group whose voters all keep up survive more failures."""
         group, voters, balance = observed.group, observed.voter_nodes(), self._balance
@@ -196,19 +252,21 @@ class Planner:
 
     def _move(self, kind: Kind, observed: ObservedGroup, source: NodeId, target: NodeId) -> None:
         """Plan a move, unless enough copies are in progress. `source` is 0 for an additional voter."""
-        if self._copies_left <= 0:
-            return
-        self._copies_left -= 1
+        if self._copies_left > 0:
+            self._copies_left -= 1
+            self._plan_move(kind, observed, source, target)
+
+    def _plan_move(self, kind: Kind, observed: ObservedGroup, source: NodeId, target: NodeId) -> None:
+        self._changed.add(observed.group)
         if source != target:
             self._balance.count(observed.group, source, target)
         old, uuid = (observed.voter_at(source), self._nodes[source].node_uuid) if source else (0, b"")
         self._moves[kind, source or observed.group].append(planning.wanted_move(observed, old, source, uuid, target))
 
-    def _shrink(self, observed: ObservedGroup, kept: Voters) -> None:
+    def _shrink(self, observed: ObservedGroup, kept: Voters, kind: Kind = Kind.SHRINK) -> None:
+        self._changed.add(observed.group)
         plan = PlacementPlan(regroups=(planning.regroup(observed, kept),))
-        self._repairs.append(
-            Repair(Kind.SHRINK, f"{Kind.SHRINK.value.format(observed.group)}, on {nodes_of(kept)}", plan)
-        )
+        self._repairs.append(Repair(kind, f"{Kind.SHRINK.value.format(observed.group)}, on {nodes_of(kept)}", plan))
 
     def _delete_former_replicas(self, groups: Collection[GroupId]) -> None:
         """Delete the replicas that a group dropped while their nodes were away. A move deletes its own."""
@@ -242,13 +300,16 @@ class Planner:
         self, kind: Kind, subject: int, *, nodes: tuple[NodeRecord, ...] = (), moves: tuple[WantedMove, ...] = ()
     ) -> None:
         description = kind.value.format(subject)
-        self._repairs.append(Repair(kind, description, PlacementPlan(Reshape(HEALING + description, nodes, moves))))
+        why = description if kind is Kind.DRAIN else HEALING + description
+        self._repairs.append(Repair(kind, description, PlacementPlan(Reshape(why, nodes, moves))))
 
     # --- explanations, which change no decision
 
     def _why_waiting(self, node: NodeRecord) -> str:
         """Return why a node with lagging voters is not being repaired, or "" if it is or if its fault is brief."""
         number, survey = node.node, self._survey
+        if number in self._draining:
+            return self._why_not_drained(number)
         unattended = [group for group in self._lagging[number] if self._placement.move_of(group) is None]
         if not unattended or not (self._is_protected(number) or self._is_due(number, self._delays.rebuild_ms)):
             return ""
@@ -266,6 +327,13 @@ class Planner:
         if number in survey.successors:
             fault = "has an empty data directory"
         return f"node {number} {fault}, and healing waits: {reason}"
+
+    def _why_not_drained(self, number: NodeId) -> str:
+        reason = self._reasons.get(number, "")
+        # A drain transfers leaderships, so a group without a leader is reported only once the node has failed.
+        if number not in self._survey.up and (stopped := self._stopped_groups_on(number)):
+            reason = f"group {stopped[0]} has no leader"
+        return reason and f"node {number} is draining, and healing waits: {reason}"
 
     def _why_no_target(self, observed: ObservedGroup) -> str:
         if free := self._targets(observed, steady=False):

@@ -125,6 +125,8 @@ class Survey:
     """The servers of this cluster that wait at a node's address, with its number and a new data directory."""
     outdated: frozenset[NodeId] = frozenset()
     """The nodes without replicas that lack a feature which the cluster may use."""
+    all_resume_drains: bool = True
+    """Whether every node would continue a recorded drain as the metadata group's leader. Those before 0.11.0 do not."""
     foundings: Mapping[NodeId, Founding] = field(default_factory=dict)
     """The cluster's random id as each node knows it."""
     last_known: Mapping[GroupId, tuple[NodeId, ...]] = field(default_factory=dict)

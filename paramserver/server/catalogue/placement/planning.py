@@ -20,11 +20,12 @@ from paramserver.consensus.runtime.policies.disk_budget import volume_bytes_min
 from paramserver.server.catalogue.models.footprint import PROCESS_BYTES, gigabytes
 from paramserver.server.catalogue.placement.balance import UNLIMITED, Balance, Layout, NodeCapacity, Voters
 from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey, UnregisteredNode
-from paramserver.server.catalogue.placement.records import Leftover, Placement, Reshape, WantedMove
+from paramserver.server.catalogue.placement.records import Leftover, Move, Placement, Reshape, WantedMove
 from paramserver.server.catalogue.state import NodeRecord, NodeState
 
 LINES_SHOWN = 2
 """The maximum number of groups that one error message describes. Groups that would lose their quorum come first."""
+LEAVING = (NodeState.DRAINING, NodeState.REMOVED)
 MORE_MEMORY = "add nodes or memory, or delete models; paramserver plan estimates what a model needs"
 MORE_DISK = "enlarge the volume, free space on it, or add nodes; paramserver plan estimates what a model needs"
 
@@ -228,7 +229,7 @@ def move(placement: Placement, survey: Survey, group: GroupId, from_node: NodeId
             group=group,
             hint="choose another node: two replicas on one node would fail together",
         )
-    if target.state in (NodeState.DRAINING, NodeState.REMOVED):
+    if target.state in LEAVING:
         raise Refusal(Reason.CONFLICT, f"node {to_node} is {target.state.name.lower()} and cannot receive replicas")
     if to_node not in survey.up:
         raise Refusal(
@@ -293,8 +294,15 @@ def transfer(placement: Placement, survey: Survey, group: GroupId, to_node: Node
 # --- memory, volumes and zones
 
 
-def hosts_of(placement: Placement, survey: Survey, leaving: Collection[NodeId] = ()) -> dict[NodeId, NodeCapacity]:
-    """Return the nodes as the balancer sees them, treating the nodes in `leaving` as draining."""
+def with_drains(placement: Placement, numbers: Iterable[NodeId]) -> tuple[Placement, tuple[NodeRecord, ...]]:
+    """Return the placement in which these nodes are draining, and the records that must change for that."""
+    nodes = [known_node(placement, number) for number in dict.fromkeys(numbers)]
+    marked = tuple(replace(node, state=NodeState.DRAINING) for node in nodes if node.state not in LEAVING)
+    return replace(placement, nodes={**placement.nodes, **{node.node: node for node in marked}}), marked
+
+
+def hosts_of(placement: Placement, survey: Survey) -> dict[NodeId, NodeCapacity]:
+    """Return the nodes as the balancer sees them."""
     return {
         number: NodeCapacity(
             zone=survey.zones.get(number, ""),
@@ -303,19 +311,25 @@ def hosts_of(placement: Placement, survey: Survey, leaving: Collection[NodeId] =
             disk_room=_disk_room(survey, number),
             receives=number not in survey.full | survey.unfit | survey.outdated,
             up=number in survey.up,
-            leaving=number in leaving or node.state in (NodeState.DRAINING, NodeState.REMOVED),
-            leads=node.state is NodeState.ACTIVE and number not in leaving and number not in survey.unfit,
+            leaving=node.state in LEAVING,
+            leads=node.state is NodeState.ACTIVE and number not in survey.unfit,
         )
         for number, node in sorted(placement.nodes.items())
     }
 
 
-def layout_of(placement: Placement, survey: Survey, cancelled: Collection[GroupId] = ()) -> Layout:
-    """Predict each group's voters once the recorded moves finish. Moves of the groups in `cancelled` are ignored."""
+def continuing_moves(placement: Placement) -> list[Move]:
+    """Return the moves that are meant to finish. The mover cancels a move whose target has begun to drain."""
+    moves = placement.moves.values()
+    return [move for move in moves if not move.cancelled and _state(placement, move.to_node) not in LEAVING]
+
+
+def layout_of(placement: Placement, survey: Survey) -> Layout:
+    """Predict each group's voters once the recorded moves finish."""
     layout = {group: observed.voter_nodes() for group, observed in all_groups(survey)}
-    for one in placement.moves.values():
+    for one in continuing_moves(placement):
         voters = layout.get(one.group)
-        if voters is not None and not one.cancelled and one.group not in cancelled and one.to_node not in voters:
+        if voters is not None and one.to_node not in voters:
             replaced = tuple(one.to_node if node == one.from_node else node for node in voters)
             layout[one.group] = replaced if one.from_node in voters else (*voters, one.to_node)
     for node in {node for voters in layout.values() for node in voters} - placement.nodes.keys():
@@ -469,9 +483,7 @@ def one_at_a_time(placement: Placement, group: GroupId) -> None:
 
 
 def nothing_arrives(placement: Placement, number: NodeId) -> None:
-    """Raise `Refusal` if a replica is being moved to this node. A drain moves only the replicas that the node has now,
-    so a drain that started now would leave the arriving replica behind.
-    """
+    """Raise `Refusal` if a replica is being moved to this node, which a replacement would leave behind."""
     for move in placement.moves.values():
         if move.to_node == number and not move.cancelled:
             one_at_a_time(placement, move.group)

@@ -1,4 +1,4 @@
-"""Plans the next round (batch of replica moves) of a rebalance, or of a drain of several nodes.
+"""Plans the next round (batch of replica moves) of a rebalance.
 
 The client repeats its request until the plan reports `settled`, which means that nothing is left to do. Each request
 first simulates all remaining rounds, so a rebalance that cannot finish is rejected before it changes anything. All
@@ -28,14 +28,14 @@ from paramserver.server.catalogue.placement.planning import (
     nodes_of,
 )
 from paramserver.server.catalogue.placement.records import Placement, Reshape, WantedMove
-from paramserver.server.catalogue.state import NodeState
+from paramserver.server.catalogue.placement.relevance import nodes_that_matter
 
 
 @dataclass(frozen=True, slots=True)
 class Rebalance:
     """A request to rebalance.
 
-    `drain` lists the nodes to empty. With `drain_only`, only the replicas of draining nodes are moved.
+    `drain` lists the nodes to empty. With `drain_only`, the request is only a drain, which `draining.py` handles.
     """
 
     drain: tuple[NodeId, ...] = ()
@@ -45,28 +45,15 @@ class Rebalance:
 
 def plan(placement: Placement, survey: Survey, request: Rebalance, *, dry_run: bool = False) -> PlacementPlan:
     """Plan the next round, or raise `Refusal`. In a dry run, the plan's `steps` describe all rounds."""
-    draining = [planning.known_node(placement, number) for number in dict.fromkeys(request.drain)]
-    marked = tuple(
-        replace(node, state=NodeState.DRAINING)
-        for node in draining
-        if node.state not in (NodeState.DRAINING, NodeState.REMOVED)
-    )
-    hosts = planning.hosts_of(placement, survey, request.drain)
-    _check_nodes(placement, survey, hosts, request)
-    cancel = tuple(
-        move.group for move in placement.moves.values() if hosts[move.to_node].leaving and not move.cancelled
-    )
-    layout = planning.layout_of(placement, survey, cancel)
-    sizes, stored = tuple(survey.reserved.items()), tuple(survey.stored.items())
-    ahead = _rounds(tuple(hosts.items()), tuple(layout.items()), sizes, stored, request.drain_only)
-    layouts = [layout]
-    for changes in ahead:
-        layouts.append({**layouts[-1], **changes})
+    placement, marked = planning.with_drains(placement, request.drain)
+    hosts = planning.hosts_of(placement, survey)
+    _check_nodes(placement, survey, hosts)
+    ahead, layouts = forecast(placement, survey, drain_only=False)
     warnings = _check_result(survey, hosts, layouts[-1], request)
     changed = sorted({group for changes in ahead for group in changes})
     arithmetic = tuple(planning.change_possible(survey.groups[group], survey.up) for group in changed)
     steps_by_round = [
-        [_step(group, before[group], voters) for group, voters in sorted(changes.items())]
+        [describe_change(group, before[group], voters) for group, voters in sorted(changes.items())]
         for before, changes in zip(layouts, ahead, strict=False)
     ]
     copies = [
@@ -75,10 +62,9 @@ def plan(placement: Placement, survey: Survey, request: Rebalance, *, dry_run: b
     ]
 
     steps = [f"record that node {node.node} receives no replicas" for node in marked]
-    steps += [f"group {group}: cancel its move to a draining node" for group in cancel]
     waiting = _waiting(placement, survey)
     now = PlacementPlan() if waiting else _round(placement, survey, ahead[0] if ahead else {})
-    if not waiting and not request.drain_only and not any(copies) and len(ahead) <= 1:
+    if not waiting and not any(copies) and len(ahead) <= 1:
         now = replace(now, transfers=_transfers(survey, hosts, layouts[-1]))
     steps += [f"group {one.group}: delete its former replica on node {one.node}" for one in now.strays]
     steps += [step for some in steps_by_round[: None if dry_run else int(not waiting)] for step in some]
@@ -88,20 +74,29 @@ def plan(placement: Placement, survey: Survey, request: Rebalance, *, dry_run: b
         if one.group not in changed
     ]
     moves = now.reshape.moves if now.reshape is not None else ()
-    why = "drain" if request.drain_only else "rebalance"
     progress = RebalanceProgress(
         settled=not steps and not waiting,
         moves_left=sum(copies) - (0 if dry_run else len(moves)),
         waiting=waiting,
-        outcome=(*_outcome(survey, hosts, layouts[-1], led=not request.drain_only), *warnings),
+        outcome=(*describe_nodes(survey, hosts, layouts[-1], led=True), *warnings),
     )
-    reshape = Reshape(why, marked, moves, cancel) if marked or moves or cancel else None
+    reshape = Reshape("rebalance", marked, moves) if marked or moves else None
     return replace(
         now, reshape=reshape, steps=tuple(steps), arithmetic=arithmetic, progress=progress, layout=layouts[-1]
     )
 
 
-@lru_cache(maxsize=1)
+def forecast(placement: Placement, survey: Survey, *, drain_only: bool) -> tuple[list[Layout], list[Layout]]:
+    """Return the changes of each round, and the layouts from before the first round to after the last."""
+    hosts, layouts = planning.hosts_of(placement, survey), [planning.layout_of(placement, survey)]
+    sizes, stored = tuple(survey.reserved.items()), tuple(survey.stored.items())
+    ahead = _rounds(tuple(hosts.items()), tuple(layouts[0].items()), sizes, stored, drain_only)
+    for changes in ahead:
+        layouts.append({**layouts[-1], **changes})
+    return ahead, layouts
+
+
+@lru_cache(maxsize=2)
 def _rounds(
     hosts: tuple[tuple[NodeId, NodeCapacity], ...],
     layout: tuple[tuple[GroupId, Voters], ...],
@@ -113,9 +108,7 @@ def _rounds(
     return rounds(dict(hosts), dict(layout), dict(sizes), dict(stored), drain_only=drain_only)
 
 
-def _check_nodes(
-    placement: Placement, survey: Survey, hosts: Mapping[NodeId, NodeCapacity], request: Rebalance
-) -> None:
+def _check_nodes(placement: Placement, survey: Survey, hosts: Mapping[NodeId, NodeCapacity]) -> None:
     if survey.older:
         raise Refusal(
             Reason.CONFLICT,
@@ -123,12 +116,8 @@ def _check_nodes(
             condition=Condition.OLDER_SERVER,
             hint="upgrade all servers first; until then, use paramserver group move or drain one node at a time",
         )
-    awaited = {move.to_node for move in placement.moves.values() if not move.cancelled}
-    down = [
-        node
-        for node, host in sorted(hosts.items())
-        if not host.up and not host.leaving and (node in awaited or not request.drain_only)
-    ]
+    staying = [node for node, host in hosts.items() if not host.leaving]
+    down = sorted(nodes_that_matter(staying, survey.up, planning.hosted(placement, survey)) - survey.up)
     if down:
         raise Refusal(
             Reason.QUORUM,
@@ -153,30 +142,29 @@ def _check_result(survey: Survey, hosts: Mapping[NodeId, NodeCapacity], final: L
                 group=group,
                 hint="add a node with --join-cluster or paramserver node add, or drain fewer nodes",
             )
-        if stuck or len(voters) < balance.size(group, drain_only=request.drain_only):
+        if stuck or len(voters) < balance.size(group):
             free = [node for node in targets if node not in voters]
             raise planning.no_room(survey, balance.used, balance.on_disk, group, free)
     crowded = [
         group for group, voters in sorted(final.items()) if len(voters) > 2 and balance.depends_on_a_zone(voters)
     ]
-    if not request.drain_only:
-        for node in targets:
-            if balance.used[node] > hosts[node].room:
-                raise Refusal(
-                    Reason.CONFLICT,
-                    f"too little memory: node {node} has {gigabytes(survey.memory[node])}, its replicas need "
-                    f"{gigabytes(balance.used[node])}, and no other node has room for them",
-                    hint=planning.MORE_MEMORY,
-                )
-        if crowded and not request.allow_shared_zones:
-            zones = sorted({hosts[node].zone or f"none (node {node})" for node in targets})
-            cause = (
-                f"too little memory or disk space in the other zones to separate the voters of group {crowded[0]}"
-                if balance.can_spread(DATA_REPLICAS)
-                else f"too few zones: a group needs {DATA_REPLICAS} to survive the loss of one, but the nodes have "
-                f"{len(zones)} ({', '.join(zones)})"
+    for node in targets:
+        if balance.used[node] > hosts[node].room:
+            raise Refusal(
+                Reason.CONFLICT,
+                f"too little memory: node {node} has {gigabytes(survey.memory[node])}, its replicas need "
+                f"{gigabytes(balance.used[node])}, and no other node has room for them",
+                hint=planning.MORE_MEMORY,
             )
-            raise Refusal(Reason.CONFLICT, cause, hint="add a node in another zone, or pass --allow-shared-zones")
+    if crowded and not request.allow_shared_zones:
+        zones = sorted({hosts[node].zone or f"none (node {node})" for node in targets})
+        cause = (
+            f"too little memory or disk space in the other zones to separate the voters of group {crowded[0]}"
+            if balance.can_spread(DATA_REPLICAS)
+            else f"too few zones: a group needs {DATA_REPLICAS} to survive the loss of one, but the nodes have "
+            f"{len(zones)} ({', '.join(zones)})"
+        )
+        raise Refusal(Reason.CONFLICT, cause, hint="add a node in another zone, or pass --allow-shared-zones")
     return [f"warning: the loss of one zone would stop group{'s' * (len(crowded) > 1)} {listed(crowded)}"] * bool(
         crowded
     )
@@ -219,7 +207,7 @@ def _transfers(survey: Survey, hosts: Mapping[NodeId, NodeCapacity], final: Layo
     )
 
 
-def _step(group: GroupId, before: Voters, after: Voters) -> str:
+def describe_change(group: GroupId, before: Voters, after: Voters) -> str:
     added, removed = [node for node in after if node not in before], [node for node in before if node not in after]
     if added and removed:
         return f"group {group}: move its replica from node {removed[0]} to node {added[0]}"
@@ -230,11 +218,12 @@ def _step(group: GroupId, before: Voters, after: Voters) -> str:
     return f"group {group}: make node {after[0]} its preferred leader"
 
 
-def _outcome(survey: Survey, hosts: Mapping[NodeId, NodeCapacity], final: Layout, *, led: bool) -> list[str]:
+def describe_nodes(survey: Survey, hosts: Mapping[NodeId, NodeCapacity], final: Layout, *, led: bool) -> list[str]:
     lines = []
     for node, host in sorted(hosts.items()):
         held = [group for group, voters in final.items() if group != CATALOGUE_GROUP and node in voters]
-        if host.leaving and not host.up:
+        if not host.up:
+            lines += [f"node {node}: does not respond, so it receives no replicas"] * (not host.leaving and not held)
             continue
         size = gigabytes(sum(survey.reserved.get(group, 0) for group in held))
         capacity = f" of {gigabytes(survey.memory[node])}" if survey.memory.get(node) else ""

@@ -11,8 +11,8 @@ The next step is always derived from the group's current configuration, so a new
 previous one stopped. A replica is deleted only after a configuration without it has been committed. Every change names
 the configuration that it is based on, so a stale leader cannot change anything.
 
-A move is cancelled if its target is mostly unable to hold the new replica (I5 moves-end). That decision is not
-recorded: a new leader either finds the learner removed, or watches the target again.
+A move is cancelled if its target is draining, or is mostly unable to hold the new replica (I5 moves-end). That decision
+is not recorded: a new leader either finds the learner removed, or watches the target again.
 
 `Mover` also sends the directory, which lists the nodes, group members and access tokens, to every node.
 """
@@ -230,6 +230,8 @@ class Mover:
             return False
         if self._placement().nodes[move.to_node].node_uuid != move.to_uuid:
             self.give_up([move.move], "the node has a new data directory")
+        if self._placement().nodes[move.to_node].state is NodeState.DRAINING:
+            self.give_up([move.move], "the node is draining")
         member = move.replica in observed.members
         if move.replica in configuration.voters:
             if move.old in observed.members:

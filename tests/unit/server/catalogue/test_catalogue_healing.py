@@ -9,10 +9,9 @@ from paramserver.server.catalogue.placement import absences, healing
 from paramserver.server.catalogue.placement.absences import Delays
 from paramserver.server.catalogue.placement.administration import DrainNode, MoveReplica, ReplaceNode
 from paramserver.server.catalogue.placement.facts import Absences
-from paramserver.server.catalogue.placement.healer import Healer
 from paramserver.server.catalogue.state import NodeState
 from tests.unit import skipping
-from tests.unit.server.catalogue.healing_helpers import cluster_of
+from tests.unit.server.catalogue.healing_helpers import cluster_of, leading
 
 HEAL_AFTER_S, SHORT_DELAY_S = 600, 45
 MOVES_AWAY, ADMITS = "moving the replicas of node 3 to other nodes", "admitting the empty data directory of node {}"
@@ -106,20 +105,9 @@ def test_a_spare_that_keeps_crashing_does_not_change_the_size_of_the_metadata_gr
 
 
 def healing_run(cluster, admin, scenario):
-    async def commit(reshape):
-        return cluster.reshape(reshape)
-
-    async def record(counted):
-        await cluster.commit(counted)
-
     async def run():
-        healer = Healer(admin, lambda: cluster.placement, commit=commit, record=record, heal_after_s=SHORT_DELAY_S)
-        task = asyncio.create_task(healer.run())
-        try:
+        with leading(cluster, admin, SHORT_DELAY_S) as healer:
             await scenario(healer)
-        finally:
-            task.cancel()
-            admin.mover.end()
 
     skipping.run(run())
 

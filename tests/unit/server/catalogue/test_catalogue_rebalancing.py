@@ -3,6 +3,7 @@
 import asyncio
 import re
 from collections import Counter
+from unittest.mock import Mock
 
 import pytest
 
@@ -25,6 +26,7 @@ from paramserver.server.catalogue.placement.replica_moves import TARGET_PATIENCE
 from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.stream_capacity import StreamCapacity
 from tests.unit import skipping
+from tests.unit.server.catalogue.healing_helpers import committer, leading
 from tests.unit.server.catalogue.shape import SECRET, FakeCluster
 from tests.unit.server.shard.kit import model_spec
 
@@ -51,18 +53,10 @@ def administration(cluster):
     return Administration(cluster.machine, cluster, cluster.mover(), b"c")
 
 
-async def request(cluster, admin, wanted):
-    async def commit(reshape):
-        result = cluster.reshape(reshape)
-        assert result.ok, result
-        return result
-
+async def request(cluster, admin, wanted, healer=None):
     while True:
         try:
-            async with admin.turn(wanted):
-                plan = await admin.plan(wanted)
-                await admin.carry_out(plan, commit)
-                return plan
+            return (await admin.execute(wanted, committer(cluster, healer or Mock())))[0]
         except Refusal as refusal:
             if refusal.reason is not Reason.NOT_READY:
                 raise
@@ -72,9 +66,9 @@ async def request(cluster, admin, wanted):
 def finish(cluster, *wanted, requests=200):
     """Run the requests concurrently until they are complete, or interrupt them after that many rounds."""
 
-    async def repeat(admin, change):
+    async def repeat(admin, healer, change):
         for _ in range(requests):
-            plan = await request(cluster, admin, change)
+            plan = await request(cluster, admin, change, healer)
             await asyncio.sleep(1)
             if plan.progress is None or plan.progress.settled:
                 return True
@@ -82,11 +76,8 @@ def finish(cluster, *wanted, requests=200):
 
     async def scenario():
         admin = administration(cluster)
-        admin.mover.poke()
-        try:
-            finished.extend(await asyncio.gather(*(repeat(admin, change) for change in wanted)))
-        finally:
-            admin.mover.end()
+        with leading(cluster, admin) as healer:
+            finished.extend(await asyncio.gather(*(repeat(admin, healer, change) for change in wanted)))
 
     finished = []
     skipping.run(scenario())
@@ -166,6 +157,15 @@ def test_a_target_that_dies_is_named_and_can_be_drained():
     assert finish(cluster, Rebalance((5,)))
     assert all(len(cluster.nodes_of(group) - {5}) == 3 for group in cluster.groups)
     cluster.check()
+
+
+def test_a_dead_spare_does_not_block_a_rebalance():
+    cluster = cluster_of(3, 6, added=(4, 5))
+    cluster.down = {5}
+    outcome = asyncio.run(administration(cluster).plan(Rebalance(), dry_run=True)).progress.outcome
+    assert "node 5: does not respond, so it receives no replicas" in outcome
+    assert finish(cluster, Rebalance())
+    assert replica_counts(cluster)[4] >= 4
 
 
 def test_too_few_zones_or_nodes_and_older_servers_are_rejected():

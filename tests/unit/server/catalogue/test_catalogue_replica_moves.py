@@ -296,7 +296,7 @@ def test_placement_stays_consistent_under_random_changes_and_crashes(seed: int) 
                 if request == "add":
                     plan = planning.PlacementPlan(Reshape("add", (cluster.start(first + 1 + number),)))
                 elif request == "drain":
-                    plan = draining.drain(cluster.placement, survey, node)
+                    plan = draining.plan(cluster.placement, survey, [node])
                 elif request == "replace":
                     fresh = cluster.start(first + 1 + number)
                     cluster.down.add(node)
