@@ -96,6 +96,8 @@ class MemberView:
     node: int
     role: str
     match_index: int
+    zone: str = ""
+    """Empty if the node has no zone or does not respond, or if the leader is older than 0.11.0."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -166,6 +166,9 @@ class Refusal(WireError):
     `ErrorDetail` in the .proto file documents the fields. Fields that do not apply are empty or 0.
     """
 
+    has_detail = True
+    """False if the error was rebuilt from a status without `ErrorDetail`, such as one from gRPC itself."""
+
     def __init__(
         self,
         reason: Reason,
@@ -250,7 +253,9 @@ class Refusal(WireError):
             parsed.ParseFromString(detail or b"")
             reason = Reason(parsed.reason)
         except (DecodeError, ValueError):
-            return cls(_reason_of(code, message), message, code=code)
+            bare = cls(_reason_of(code, message), message, code=code)
+            bare.has_detail = False
+            return bare
         if not parsed.HasField("condition"):
             parsed.condition = released_errors.condition_in(reason, message)
             parsed.feature = released_errors.feature_in(message) if parsed.condition == Condition.OLDER_SERVER else ""

@@ -26,7 +26,7 @@ from paramserver.server.catalogue.placement.moved import Told
 from paramserver.server.catalogue.placement.registrar import Witness
 from paramserver.server.catalogue.placement.replica_moves import TARGET_PATIENCE_S
 from paramserver.server.catalogue.state import AccessToken, NodeRecord, TokenRole
-from paramserver.server.features import COMPARED_CRCS, TABLE_UNDO
+from paramserver.server.features import COMPARED_CRCS, RELAYS, TABLE_UNDO
 from paramserver.server.hosting import HostedDirectory, Hosting, Peers
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import Load
@@ -46,6 +46,7 @@ from paramserver.server.rpc.locks import LocksService
 from paramserver.server.rpc.node_client import WAITING, GrpcNodeClient
 from paramserver.server.rpc.orders import Orders
 from paramserver.server.rpc.pull import PullService
+from paramserver.server.rpc.relay import Relay
 from paramserver.server.rpc.reshape import ReshapeService
 from paramserver.server.rpc.stream_capacity import StreamCapacity
 from paramserver.server.rpc.tokens import TokensService
@@ -178,7 +179,10 @@ class Assembly:
             term=lambda: self.groups.leader(CATALOGUE_GROUP)[1] if CATALOGUE_GROUP in self.groups.hosted else 0,
             leaders=self.shards,
         )
-        self._internal = InternalService(self.groups, cluster, self._orders.order)
+        self._relay = Relay(
+            self.groups, network.unary, cluster, self._connected_peers, lambda: network.all_nodes_without(RELAYS)
+        )
+        self._internal = InternalService(self.groups, cluster, self._orders.order, self._relay)
         self.freshness = freshness = Freshness(self.groups, network.send_message)
         limits = options.limits or Limits()
         self._capacity = StreamCapacity(limits, lambda group: [node for _, node in self.groups.places(group)])
@@ -186,7 +190,7 @@ class Assembly:
             catalogue,
             propose=self._propose_to_catalogue,
             confirm=lambda: freshness.confirm(CATALOGUE_GROUP),
-            execute=Executor(self.groups, self._internal, cluster, network.unary),
+            execute=Executor(self.groups, self._internal, cluster, self._relay),
             elsewhere=lambda: self.groups.elsewhere(CATALOGUE_GROUP),
             nodes=network.members,
             now_ms=execution.now_ms,
@@ -351,10 +355,15 @@ class Assembly:
             return await propose(handle, payload, urgent=True)
         return outcome
 
+    def _connected_peers(self) -> set[NodeId]:
+        pace = (self._observers.status or StatusSources()).pace()
+        return set() if pace is None else {peer.node for peer in pace.peers if peer.connected}
+
     def _node_client(self, term: int) -> GrpcNodeClient:
         return GrpcNodeClient(
             self.groups,
             self._network.unary,
+            self._relay,
             term=term,
             cluster=self._identity.cluster,
             protocol=self._identity.protocol,

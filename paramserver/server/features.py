@@ -88,6 +88,8 @@ BATCHES = "batched pushes"
 """Log entries with several pushes to an asynchronous model."""
 DRAINS = "recorded drains"
 """A metadata leader that works off recorded drains. Until all nodes have this, a drain starts all its moves at once."""
+RELAYS = "relays"
+"""The call `Relay`. Nodes send it only to peers that have this feature, so it is never required."""
 ASYNCHRONOUS = ("asp", "ssp")
 """Models in the two asynchronous modes."""
 
@@ -104,9 +106,10 @@ COMMAND_FEATURES = (
     CHOSEN_GROUPS,
     BATCHES,
     DRAINS,
+    RELAYS,
     *ASYNCHRONOUS,
 )
-NEVER_REQUIRED = frozenset({VERDICTS, COMPARED_CRCS, STARTS_OPEN, CLUSTER_FACTS, JOINING, DRAINS})
+NEVER_REQUIRED = frozenset({VERDICTS, COMPARED_CRCS, STARTS_OPEN, CLUSTER_FACTS, JOINING, DRAINS, RELAYS})
 """The features without which a node can still hold any replica."""
 KNOWN_TO_ALL = frozenset({"sgd", "momentum", "adam", "fp32", "bf16", "fp16", "fixed"})
 """The features that predate negotiation, so every server has them. Never add to this set."""

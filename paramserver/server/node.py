@@ -463,7 +463,7 @@ class Node:
                 disk=disk,
                 catalogue=lambda: parts.catalogue.models.values(),
                 groups=self._groups.layout,
-                nodes=self._groups.addresses,
+                holders=self._groups.certain_holders,
                 healing=parts.catalogue_leader.healing_state,
                 closed=lambda: parts.catalogue.closed,
             )

@@ -989,6 +989,7 @@ class GroupMember(google.protobuf.message.Message):
     ROLE_FIELD_NUMBER: builtins.int
     MATCH_INDEX_FIELD_NUMBER: builtins.int
     NODE_UUID_FIELD_NUMBER: builtins.int
+    ZONE_FIELD_NUMBER: builtins.int
     replica: builtins.int
     node: builtins.int
     role: global___MemberRole.ValueType
@@ -997,6 +998,8 @@ class GroupMember(google.protobuf.message.Message):
     """Reported only by the leader. Other nodes report 0."""
     node_uuid: builtins.bytes
     """Empty for one of the cluster's initial members."""
+    zone: builtins.str
+    """Reported only by Members, and only for nodes that respond."""
     def __init__(
         self,
         *,
@@ -1005,8 +1008,9 @@ class GroupMember(google.protobuf.message.Message):
         role: global___MemberRole.ValueType = ...,
         match_index: builtins.int = ...,
         node_uuid: builtins.bytes = ...,
+        zone: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["match_index", b"match_index", "node", b"node", "node_uuid", b"node_uuid", "replica", b"replica", "role", b"role"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["match_index", b"match_index", "node", b"node", "node_uuid", b"node_uuid", "replica", b"replica", "role", b"role", "zone", b"zone"]) -> None: ...
 
 global___GroupMember = GroupMember
 
@@ -3675,6 +3679,52 @@ class ExecuteResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["result", b"result"]) -> None: ...
 
 global___ExecuteResponse = ExecuteResponse
+
+@typing.final
+class RelayRequest(google.protobuf.message.Message):
+    """`method` is Admin/Status, Internal/Execute or Internal/Order, and `request` is its serialized request. An error of that
+    call is the error of Relay.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CLUSTER_FIELD_NUMBER: builtins.int
+    NODE_FIELD_NUMBER: builtins.int
+    METHOD_FIELD_NUMBER: builtins.int
+    REQUEST_FIELD_NUMBER: builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: builtins.int
+    cluster: builtins.bytes
+    node: builtins.int
+    method: builtins.str
+    request: builtins.bytes
+    timeout_ms: builtins.int
+    def __init__(
+        self,
+        *,
+        cluster: builtins.bytes = ...,
+        node: builtins.int = ...,
+        method: builtins.str = ...,
+        request: builtins.bytes = ...,
+        timeout_ms: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "method", b"method", "node", b"node", "request", b"request", "timeout_ms", b"timeout_ms"]) -> None: ...
+
+global___RelayRequest = RelayRequest
+
+@typing.final
+class RelayResponse(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RESPONSE_FIELD_NUMBER: builtins.int
+    response: builtins.bytes
+    def __init__(
+        self,
+        *,
+        response: builtins.bytes = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["response", b"response"]) -> None: ...
+
+global___RelayResponse = RelayResponse
 
 @typing.final
 class GroupMembers(google.protobuf.message.Message):

@@ -1595,6 +1595,11 @@ class InternalStub(object):
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.OrderRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.OrderResponse.FromString,
                 )
+        self.Relay = channel.unary_unary(
+                '/paramserver.v1.Internal/Relay',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.RelayRequest.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.RelayResponse.FromString,
+                )
         self.Consult = channel.unary_unary(
                 '/paramserver.v1.Internal/Consult',
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.ConsultRequest.SerializeToString,
@@ -1619,6 +1624,13 @@ class InternalServicer(object):
 
     def Order(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Relay(self, request, context):
+        """Makes a call to another node on behalf of a caller that cannot reach that node.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -1649,6 +1661,11 @@ def add_InternalServicer_to_server(servicer, server):
                     servicer.Order,
                     request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.OrderRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_paramserver__pb2.OrderResponse.SerializeToString,
+            ),
+            'Relay': grpc.unary_unary_rpc_method_handler(
+                    servicer.Relay,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.RelayRequest.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.RelayResponse.SerializeToString,
             ),
             'Consult': grpc.unary_unary_rpc_method_handler(
                     servicer.Consult,
@@ -1702,6 +1719,23 @@ class Internal(object):
         return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Internal/Order',
             paramserver_dot_v1_dot_paramserver__pb2.OrderRequest.SerializeToString,
             paramserver_dot_v1_dot_paramserver__pb2.OrderResponse.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def Relay(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(request, target, '/paramserver.v1.Internal/Relay',
+            paramserver_dot_v1_dot_paramserver__pb2.RelayRequest.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.RelayResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

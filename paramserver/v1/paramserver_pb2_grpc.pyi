@@ -904,6 +904,12 @@ class InternalStub:
         paramserver.v1.paramserver_pb2.OrderResponse,
     ]
 
+    Relay: grpc.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.RelayRequest,
+        paramserver.v1.paramserver_pb2.RelayResponse,
+    ]
+    """Makes a call to another node on behalf of a caller that cannot reach that node."""
+
     Consult: grpc.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.ConsultRequest,
         paramserver.v1.paramserver_pb2.ConsultResponse,
@@ -928,6 +934,12 @@ class InternalAsyncStub:
         paramserver.v1.paramserver_pb2.OrderRequest,
         paramserver.v1.paramserver_pb2.OrderResponse,
     ]
+
+    Relay: grpc.aio.UnaryUnaryMultiCallable[
+        paramserver.v1.paramserver_pb2.RelayRequest,
+        paramserver.v1.paramserver_pb2.RelayResponse,
+    ]
+    """Makes a call to another node on behalf of a caller that cannot reach that node."""
 
     Consult: grpc.aio.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.ConsultRequest,
@@ -957,6 +969,14 @@ class InternalServicer(metaclass=abc.ABCMeta):
         request: paramserver.v1.paramserver_pb2.OrderRequest,
         context: _ServicerContext,
     ) -> typing.Union[paramserver.v1.paramserver_pb2.OrderResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.OrderResponse]]: ...
+
+    @abc.abstractmethod
+    def Relay(
+        self,
+        request: paramserver.v1.paramserver_pb2.RelayRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[paramserver.v1.paramserver_pb2.RelayResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.RelayResponse]]:
+        """Makes a call to another node on behalf of a caller that cannot reach that node."""
 
     @abc.abstractmethod
     def Consult(

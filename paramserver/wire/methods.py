@@ -89,5 +89,6 @@ class Method(StrEnum):
 
     EXECUTE = "Internal/Execute", Role.NODE
     ORDER = "Internal/Order", Role.NODE
+    RELAY = "Internal/Relay", Role.NODE
     CONSULT = "Internal/Consult", Role.NODE
     JOIN = "Internal/Join", Role.NODE

@@ -43,12 +43,15 @@ def _list(values: flags.Values) -> int:
                           "leftovers": [asdict(one) for one in view.leftovers]}))  # fmt: skip
         return codes.OK
     rows = []
+    has_zones = any(one.zone for group in view.groups for one in group.members)
     for group in view.groups:
+        zones = [" ".join(escape(one.zone) or "?" for one in group.members)] * has_zones
         members = " ".join(_member(one.node, one.role) for one in group.members)
         moving = [f"{one.from_node} -> {one.to_node or '?'}" for one in view.moves if one.group == group.group]
         rows.append((str(group.group), str(group.leader_node) if group.leader_node else "none", str(group.term),
-                     members, ", ".join(moving)))  # fmt: skip
-    print("\n".join([*listing(("group", "leader", "term", "on nodes", "moving"), rows), *underway(view)]))
+                     members, *zones, ", ".join(moving)))  # fmt: skip
+    head = ("group", "leader", "term", "on nodes", *["in zones"] * has_zones, "moving")
+    print("\n".join([*listing(head, rows), *underway(view)]))
     return codes.OK
 
 
@@ -254,7 +257,7 @@ def _cancel(values: flags.Values) -> int:
 
 
 LIST = Verb(
-    "List the Raft groups with their leader, term, member nodes and pending moves.",
+    "List the Raft groups with their leader, term, member nodes, zones and pending moves.",
     f"example:\n  paramserver group list {SOME}\n",
     LOOKING,
     "group list",

@@ -6,7 +6,6 @@ command starts quickly.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import time
 from collections.abc import Sequence
@@ -20,7 +19,6 @@ from paramserver.cli.text import SENTENCE_MAX, escape
 if TYPE_CHECKING:
     from paramserver.admin.requests import ClusterView
     from paramserver.admin.status import Answer
-    from paramserver.server.observe.health import ClusterHealth
 
 DESCRIPTION = """\
 Check the cluster's health. Exit with 0 only if every group has a working leader and can commit writes. Warnings, such
@@ -38,17 +36,12 @@ FLAGS = (
         flags.integer(1, 65535),
         metavar="N",
     ),
-    Flag("--strict", "also fail on a warning, such as an alarm or a group that could not lose another server"),
+    Flag("--strict", "also fail on a warning, such as an alarm or a group without a full set of current voters"),
     Flag("--quiet", "print nothing; only set the exit code"),
     Flag("--json", "print one JSON object"),
     Flag("--timeout", "how long to wait for each node", flags.number(0.05, 600), 2.0, "SECONDS"),
 )
 CATALOGUE_GROUP = 0
-SURVEY_S = 1.5
-"""The extra time allowed for the request to the leader of the metadata group (group 0).
-
-That leader queries all nodes before it responds, and waits up to one second for unresponsive nodes.
-"""
 PAUSE_S = 0.25
 """The interval between polls."""
 
@@ -56,20 +49,22 @@ PAUSE_S = 0.25
 def run(values: flags.Values, problems: list[str]) -> int:
     flags.raise_problems(problems, "health")
     from paramserver.admin import status
+    from paramserver.admin.health import assess, records_of
     from paramserver.server.observe import redundancy, zones
-    from paramserver.server.observe.health import OK, UNAVAILABLE
+    from paramserver.server.observe.health import OK, UNAVAILABLE, without_strangers
 
     until = time.monotonic() + values["wait"]
     committed: dict[int, int] | None = None
     while True:
         answers, view = poll_nodes(values["servers"], values["timeout"], values["strict"])
         _check_member(values["without"], answers, view)
-        health = health_of(answers, view)
+        health = assess(answers, view)
+        members = without_strangers(answers, None if view is None else records_of(view))
         silent = [answer for answer in answers if isinstance(answer, status.UnreachableNode)]
         # Under load, followers always trail the leader slightly. So a follower counts as caught up if it has all
         # entries that were committed at the previous poll.
-        before, committed = committed, redundancy.commit_indexes(answers)
-        bound = redundancy.groups_needing(answers, values["without"], before if before is not None else committed)
+        before, committed = committed, redundancy.commit_indexes(members)
+        bound = redundancy.groups_needing(members, values["without"], before if before is not None else committed)
         healthy = (health.level == OK if values["strict"] else health.level != UNAVAILABLE) and not bound
         if healthy or (time.monotonic() >= until and (before is not None or not bound)):
             break
@@ -77,7 +72,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     if values["json"]:
         found = {"healthy": healthy, "groups": health.serving, "silent": [answer.address for answer in silent]}
         found |= {"level": health.level, "problems": health.problems}
-        print(json.dumps({**found, "need_node": bound, "critical_zones": zones.critical_zones(answers)}))
+        print(json.dumps({**found, "need_node": bound, "critical_zones": zones.critical_zones(members)}))
     elif not values["quiet"]:
         # The list of groups is unknown if no node responded.
         for group, node in health.serving.items() if status.reached(answers) else ():
@@ -109,27 +104,11 @@ def poll_nodes(
 ) -> tuple[Sequence[Answer], ClusterView | None]:
     """Query all nodes. Return their responses, and the cluster as the metadata group's leader sees it, or None."""
     from paramserver.admin import status
-    from paramserver.admin.requests import Admin, AdminError
+    from paramserver.admin.health import view_of
     from paramserver.common.errors import Refusal
 
     try:
         answers = status.ask_cluster(servers, blocks=blocks, timeout_s=timeout_s)
     except Refusal as refusal:
         raise CommandError(refusal.message, refusal.hint, code=codes.USAGE) from None
-    if (leader := status.leader_of(answers, CATALOGUE_GROUP)) is not None:
-        with contextlib.suppress(AdminError):
-            return answers, Admin([leader.address], timeout_s=timeout_s + SURVEY_S).members()
-    return answers, None
-
-
-def health_of(answers: Sequence[Answer], view: ClusterView | None) -> ClusterHealth:
-    """Judge the result of `poll_nodes`. A removed node is not expected to respond."""
-    from paramserver.admin.status import NodeReport
-    from paramserver.server.observe.health import judge
-
-    if view is None:
-        return judge(answers)
-    removed = {one.address for one in view.nodes if one.state == "removed"}
-    removed -= {one.address for one in view.nodes if one.state != "removed"}
-    expected = [one for one in answers if isinstance(one, NodeReport) or one.address not in removed]
-    return judge(expected, [one.group for one in view.groups])
+    return answers, view_of(answers, timeout_s)

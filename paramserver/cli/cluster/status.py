@@ -21,7 +21,7 @@ from paramserver.cli.models import runs, table_usage
 from paramserver.cli.text import SENTENCE_MAX, escape, table, terminal_width, wrapped
 
 if TYPE_CHECKING:
-    from paramserver.admin.requests import ClusterView
+    from paramserver.admin.requests import ClusterView, NodeView
     from paramserver.admin.status import (
         Answer,
         GroupReport,
@@ -85,10 +85,11 @@ def as_json(answers: Sequence[Answer], view: ClusterView | None = None) -> dict[
     - `tables`: the rows, memory and counters of each embedding table.
     """
     from paramserver.admin import status
+    from paramserver.admin.health import assess
     from paramserver.admin.stopped_groups import stopped
 
     return {
-        "health": asdict(health.health_of(answers, view)),
+        "health": asdict(assess(answers, view)),
         "placement": asdict(view) if view is not None else None,
         "nodes": [asdict(node) for node in status.reached(answers)],
         "unreachable": [
@@ -114,13 +115,14 @@ def lines(
 ) -> list[str]:
     """Format the status and the `stored` runs. Tables are at most `width` columns wide; messages are not wrapped."""
     from paramserver.admin import status
+    from paramserver.admin.health import assess
 
     nodes = status.reached(answers)
     models, run_names = _models(nodes), {escape(one["name"]) for one in stored}
     internal = [row for row in models if "@" in row[0] or row[0] in run_names]
     own = [row for row in models if "@" not in row[0] and row[0] not in run_names]
     node_head = ("node", "address", "state", "incarnation", "version", "kernels")
-    cluster_health = health.health_of(answers, view)
+    cluster_health = assess(answers, view)
     out = [f"health {cluster_health.level}: {cluster_health.summary}", *stops(answers)]
     out += [f"! {escape(one, SENTENCE_MAX)}" for one in cluster_health.problems]
     out += [cluster_health.bottleneck] if cluster_health.bottleneck else []
@@ -130,7 +132,7 @@ def lines(
     out += table_usage.lines(table_usage.usage(answers), width)
     out += ["", f"cluster {escape(nodes[0].cluster)}" if nodes else "cluster unknown"]
     out += [f"protocol {escape(one)}" for one in sorted({node.protocol for node in nodes})] + [""]
-    out += table(node_head, [*(_node(answer, view) for answer in answers), *_removed(answers, view)], width)
+    out += table(node_head, [*(_node(answer, view) for answer in answers), *_unlisted(answers, view)], width)
     out += _paces(nodes, cluster_health, width)
     if brief:
         return [*out, "", *(underway(view) if view else ()), "paramserver status --all shows groups, replicas and load"]
@@ -200,21 +202,29 @@ def _listed(nodes: Sequence[int]) -> str:
     return " ".join(map(str, nodes)) or "-"
 
 
-def _removed(answers: Sequence[Answer], view: ClusterView | None) -> list[tuple[str, ...]]:
-    """Return table rows for the removed nodes, which are no longer queried."""
-    asked = {answer.address for answer in answers}
-    nodes = view.nodes if view is not None else ()
+def _unlisted(answers: Sequence[Answer], view: ClusterView | None) -> list[tuple[str, ...]]:
+    """Return table rows for the nodes that were not queried, because they are removed or another has their address."""
+    listed = {record.node for answer in answers if (record := _record(answer, view)) is not None}
+    nodes = [node for node in view.nodes if node.node not in listed] if view is not None else []
+    silent = "UNREACHABLE (another node has its address)"
     return [
-        (str(node.node), escape(node.address), "removed", "", "", "")
+        (str(node.node), escape(node.address), "removed" if node.state == "removed" else silent, "", "", "")
         for node in nodes
-        if node.state == "removed" and node.address not in asked
     ]
+
+
+def _record(answer: Answer, view: ClusterView | None) -> NodeView | None:
+    """Return the record of the node. Several records may share an address, so the number decides if it is known."""
+    if view is None:
+        return None
+    at_address = sorted((one for one in view.nodes if one.address == answer.address), key=lambda one: -one.replicas)
+    return view.node(answer.node) if answer.node else next(iter(at_address), None)
 
 
 def _node(answer: NodeReport | UnreachableNode, view: ClusterView | None = None) -> tuple[str, ...]:
     from paramserver.admin import status
 
-    known = next((one for one in view.nodes if one.address == answer.address), None) if view is not None else None
+    known = _record(answer, view)
     if isinstance(answer, status.UnreachableNode):
         number = answer.node or (known.node if known is not None else 0)
         cause = f"UNREACHABLE ({escape(answer.cause)})"

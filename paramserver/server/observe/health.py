@@ -1,7 +1,7 @@
 """Judges the cluster's health from its nodes' statuses. `status`, `health` and the monitoring page share the result.
 
 The level is UNAVAILABLE if a group cannot commit a write. It is OK only if there is no problem at all, which implies
-that a cluster of three or more nodes would survive the loss of any one. A silent node without replicas is no problem.
+that every voter of every group is current (I11 health-counts-voters). A silent node without replicas is no problem.
 Messages contain unescaped text from the nodes.
 """
 
@@ -12,7 +12,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.transport.fitness import Cause, State, Verdict
-from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, DATA_REPLICAS
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
+from paramserver.server.catalogue.placement.relevance import nodes_that_matter
+from paramserver.server.catalogue.state import NodeRecord, NodeState
 from paramserver.server.observe.node_status import (
     Answer,
     BlockReport,
@@ -23,7 +25,7 @@ from paramserver.server.observe.node_status import (
     leader_of,
     reached,
 )
-from paramserver.server.observe.redundancy import why_fragile, why_unwritable
+from paramserver.server.observe.redundancy import why_incomplete, why_unwritable
 from paramserver.server.observe.zones import machine_warnings, zone_warnings
 
 OK, WARNING, UNAVAILABLE = "OK", "WARNING", "UNAVAILABLE"
@@ -47,27 +49,51 @@ class ClusterHealth:
     """A sentence that names what limits training. It is empty if no worker is connected."""
 
 
-def judge(answers: Sequence[Answer], groups: Iterable[int] = ()) -> ClusterHealth:
-    """Return the health. `groups` may list further groups, of which no responding node has a replica."""
-    nodes = {node.node: node for node in reached(answers)}
+def judge(
+    answers: Sequence[Answer], groups: Iterable[int] = (), records: Mapping[int, NodeRecord] | None = None
+) -> ClusterHealth:
+    """Return the health.
+
+    Args:
+        answers: The status of each server, or why it has not responded.
+        groups: All groups, including those of which no responding node has a replica.
+        records: The metadata group's records of the nodes. Without them, each server is taken for the node that it
+            claims to be, and no node for draining.
+    """
+    responding = reached(answers)
+    members = reached(without_strangers(answers, records))
+    nodes = {node.node: node for node in members}
     silent = [one for one in answers if isinstance(one, UnreachableNode)]
-    members = {number for number, node in nodes.items() if node.state == "serving"} | {one.node for one in silent}
-    serving = dict.fromkeys(sorted({CATALOGUE_GROUP, *groups, *(s.group for n in nodes.values() for s in n.groups)}), 0)
+    serving = dict.fromkeys(sorted({CATALOGUE_GROUP, *groups, *(s.group for n in members for s in n.groups)}), 0)
+    led = {}
+    for group in serving:
+        leader = leader_of(members, group)
+        if leader is not None and (state := leader.group(group)) is not None and state.serving:
+            serving[group], led[group] = leader.node, state
+    holders = {member.node for state in led.values() for member in state.members}
+    serves = {node.node for node in members if node.state == "serving"}
+    mattering = nodes_that_matter({*nodes, *holders, *(one.node for one in silent)}, serves, holders)
+    draining = {number for number, one in (records or {}).items() if one.state is NodeState.DRAINING}
+    # While a cluster starts, its nodes are not all recorded yet.
+    unrecorded = set() if records is None else {n for n in nodes if n not in records or not records[n].node_uuid}
+    doubts = dict.fromkeys(draining, "is draining") | dict.fromkeys(unrecorded, "is not recorded yet")
+    doubts |= dict.fromkeys({one.node for one in responding} - nodes.keys(), "has no intact replica")
     findings: dict[str, list[int]] = defaultdict(list)
     unwritable = []
-    for group in serving:
-        leader = leader_of(answers, group)
-        if leader is None or (state := leader.group(group)) is None or not state.serving:
-            continue
-        serving[group] = leader.node
+    for group, state in led.items():
+        leader = nodes[serving[group]]
         if cause := why_unwritable(leader, state, nodes):
             unwritable.append(group)
             findings[f"cannot commit writes: {cause}"].append(group)
-        elif len(members - {0}) >= DATA_REPLICAS and (cause := why_fragile(leader, state, nodes)):
-            findings[f"may stop if one more server fails: {cause}"].append(group)
+        elif finding := why_incomplete(leader, state, nodes, doubts, len(mattering - draining)):
+            findings[finding].append(group)
     problems = [f"{_named(some)} {text}" for text, some in findings.items()]
-    problems += [*zone_warnings(answers), *machine_warnings(answers), *_reported(list(nodes.values()))]
-    problems += [_why_silent(one, nodes.values()) for one in silent if _may_hold_replicas(one.node, nodes, serving)]
+    placed = [node for node in members if node.node in holders or node.node in mattering - draining]
+    problems += [*zone_warnings(placed), *machine_warnings(placed), *_reported(responding)]
+    is_known = all(serving.values()) and all(state.members for state in led.values())
+    # An address of no known node, such as that of a removed one, could be any silent member's.
+    missed = (mattering - nodes.keys()) | ({0} if holders - nodes.keys() else set())
+    problems += [_why_silent(one, members) for one in silent if one.node in missed or not is_known]
     level, summary = WARNING if problems else OK, "every group has a working leader"
     if unserved := [group for group, node in serving.items() if not node]:
         level, summary = UNAVAILABLE, f"{_named(unserved)} {'have' if len(unserved) > 1 else 'has'} no working leader"
@@ -75,9 +101,21 @@ def judge(answers: Sequence[Answer], groups: Iterable[int] = ()) -> ClusterHealt
         level, summary = UNAVAILABLE, f"{_named(unwritable)} cannot commit writes"
     peers = [peer for node in nodes.values() if node.pace for peer in node.pace.peers]
     leaders = [nodes[number] for number in set(serving.values()) - {0}]
-    lags = {number: _lag_seconds(leaders, number) for number in nodes}
-    summary = f"{len(nodes)} of {len(nodes) + len(silent)} nodes respond; {summary}"
+    lags = {node.node: _lag_seconds(leaders, node.node) for node in responding}
+    summary = f"{len(responding)} of {len(responding) + len(silent)} nodes respond; {summary}"
     return ClusterHealth(level, summary, problems, serving, lags, _bottleneck(nodes, peers))
+
+
+def without_strangers(answers: Sequence[Answer], records: Mapping[int, NodeRecord] | None) -> list[Answer]:
+    """Omit the servers that have a node's number, but not its recorded data directory."""
+
+    def is_stranger(node: NodeReport) -> bool:
+        record = (records or {}).get(node.node)
+        if record is None or not record.node_uuid:
+            return False
+        return record.node_uuid.hex() != node.node_uuid or record.state is NodeState.REMOVED
+
+    return [one for one in answers if not isinstance(one, NodeReport) or not is_stranger(one)]
 
 
 def fault_known_to_peers(node: int, peers: Iterable[NodeReport]) -> Verdict | None:
@@ -91,18 +129,6 @@ def _why_silent(silent: UnreachableNode, peers: Iterable[NodeReport]) -> str:
     text = f"no response from {silent.address}: {silent.cause}"
     fault = fault_known_to_peers(silent.node, peers)
     return f"{text}; node {silent.node} reports to its peers that {fault.describe()}" if fault else text
-
-
-def _may_hold_replicas(node: int, nodes: Mapping[int, NodeReport], serving: Mapping[int, int]) -> bool:
-    """Return False only if the leaders of all groups report that they have no member on the node.
-
-    `node` is 0 for an address of no known node, such as that of a removed one. It could be any silent member's.
-    """
-    states = [state for group, leader in serving.items() if leader and (state := nodes[leader].group(group))]
-    if not all(serving.values()) or not all(state.members for state in states):
-        return True
-    holders = {member.node for state in states for member in state.members}
-    return node in holders if node else not holders <= nodes.keys()
 
 
 def _lag_seconds(leaders: Sequence[NodeReport], node: int) -> float | None:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from paramserver.model.spec import Mode
 from paramserver.model.versions import may_be_published
+from paramserver.server.catalogue.placement.relevance import nodes_that_matter
 from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.observe.disk_space import DiskSpace
 from paramserver.server.observe.lag import STEPS_MS
@@ -61,7 +62,7 @@ class Metrics:
         leaderships: How often this node has become each group's leader.
         catalogue: Returns the models in this node's replica of the metadata group (group 0).
         groups: All groups of the cluster, so that alerts can detect a missing group.
-        nodes: All nodes of the cluster, so that alerts can detect a missing node.
+        holders: Returns the nodes that have a replica, so that alerts can detect a missing node.
         healing: Returns the state of healing, or an empty string if this node does not lead the metadata group.
         closed: Returns whether this node's replica of the metadata group records that the cluster is closed.
 
@@ -82,7 +83,7 @@ class Metrics:
         disk: DiskSpace,
         catalogue: Callable[[], Iterable[ModelRecord]] = tuple,
         groups: Collection[int] = (),
-        nodes: Collection[int] = (),
+        holders: Callable[[], Collection[int]] = tuple,
         healing: Callable[[], str] = str,
         closed: Callable[[], bool] = bool,
     ) -> None:
@@ -98,7 +99,7 @@ class Metrics:
         self._disk = disk
         self._catalogue = catalogue
         self._groups = groups
-        self._nodes = nodes
+        self._holders = holders
         self._healing = healing
         self._closed = closed
         self._process = ProcessCollector(registry=None)
@@ -115,9 +116,15 @@ class Metrics:
     def _families(self, status: pb.NodeStatus) -> Iterator[Metric]:
         yield from self._process.collect()
         yield from _node(status, self._gauges())
-        yield from _pace(status.pace)
+        responding = {status.node, *(peer.node for peer in status.pace.peers if peer.connected)}
+        nodes = nodes_that_matter(
+            {status.node, *(peer.node for peer in status.pace.peers)}, responding, self._holders()
+        )
+        yield from _pace(status.pace, nodes)
         yield from _counts(self._counters())
-        yield _gauge("cluster_nodes", "Nodes in the cluster, including those that are down.", len(self._nodes))
+        yield _gauge(
+            "cluster_nodes", "Nodes in the cluster, except those that are down and have no replica.", len(nodes)
+        )
         text = "1 for the state of healing, on the metadata group's leader: off, idle, waiting or repairing."
         yield _gauge("healing", text, {state: 1} if (state := self._healing()) else {}, ["state"])
         text = "1 while workers wait for a restore, on the nodes of the metadata group."
@@ -230,13 +237,14 @@ def _node(status: pb.NodeStatus, gauges: Mapping[str, float]) -> Iterator[Metric
             yield _gauge(name, text, gauges[key])
 
 
-def _pace(pace: pb.NodePace) -> Iterator[Metric]:
+def _pace(pace: pb.NodePace, nodes: Collection[int]) -> Iterator[Metric]:
     yield _gauge("disk_busy_ratio", "Share of the last seconds in which log writes were pending.", pace.disk_busy)
     yield _gauge("disk_stalled", "1 if log writes have not completed for several seconds.", pace.disk_stalled)
     text = "1 for this node's current verdict. The labels give its state, and the cause if the node is slow or unfit."
     yield _gauge("node_verdict", text, {(pace.verdict.state, pace.verdict.cause): 1}, ["state", "cause"])
+    peers = [peer for peer in pace.peers if peer.node in nodes]
     for name, text in PEER_GAUGES.items():
-        yield _gauge(f"peer_{name}", text, {str(one.node): getattr(one, name) for one in pace.peers}, ["node"])
+        yield _gauge(f"peer_{name}", text, {str(one.node): getattr(one, name) for one in peers}, ["node"])
 
 
 def _counts(counters: Mapping[str, int]) -> Iterator[Metric]:

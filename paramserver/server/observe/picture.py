@@ -67,7 +67,7 @@ class Picture:
             for (node, address), answer in zip(places.items(), found, strict=True)
         ]
         return {
-            "health": asdict(judge(statuses, self._groups.layout)),
+            "health": asdict(judge(statuses, self._groups.layout, self._groups.nodes or None)),
             "cluster": next((one.cluster.hex() for one in answers), ""),
             "node": me,
             "nodes": [

@@ -30,6 +30,8 @@ NOT_KEEPING_UP = {
     State.UNFIT: "is unfit",
 }
 
+FRAGILE = "may stop if one more server fails"
+
 Nodes = Mapping[int, NodeReport]
 
 
@@ -44,19 +46,30 @@ def why_unwritable(leader: NodeReport, state: GroupReport, nodes: Nodes) -> str:
     return f"the leader, node {leader.node}, has a full disk" if leader.disk_full else ""
 
 
-def why_fragile(leader: NodeReport, state: GroupReport, nodes: Nodes) -> str:
-    """Return why the group might not survive the loss of one more node, or an empty string."""
+def why_incomplete(
+    leader: NodeReport, state: GroupReport, nodes: Nodes, doubts: Mapping[int, str], servers: int
+) -> str:
+    """Return how the group falls short of a full set of current voters, or an empty string.
+
+    `doubts` gives the reason why a node must not be relied on, whatever it reports. `servers` is the number of nodes
+    that could hold a replica.
+    """
     for voters in _quorums(state):
-        if len(voters) < DATA_REPLICAS:
-            return f"only {len(voters)} of {DATA_REPLICAS} replicas; run paramserver rebalance"
+        if len(voters) < DATA_REPLICAS <= servers:
+            return f"{FRAGILE}: only {len(voters)} of {DATA_REPLICAS} replicas; run paramserver rebalance"
         found = {one.node: _why_not_ready(leader, state, one, nodes) for one in voters}
+        found |= {node: f"node {node} {doubt}" for node, doubt in doubts.items() if node in found}
         causes = [cause for cause in found.values() if cause]
         ready = [nodes[node] for node, cause in found.items() if not cause]
-        for one, other in combinations(ready, 2):
-            if not _are_connected(one, other):
-                causes.append(f"node {one.node} is not connected to node {other.node}")
-        if 2 * (len(causes) + 1) >= len(voters):
-            return ", ".join(sorted(causes))
+        links = [
+            f"node {one.node} is not connected to node {other.node}"
+            for one, other in combinations(ready, 2)
+            if not _are_connected(one, other)
+        ]
+        if (causes or links) and 2 * (len(causes) + len(links) + 1) >= len(voters):
+            return f"{FRAGILE}: {', '.join(sorted(causes + links))}"
+        if causes:
+            return f"cannot count on every voter: {', '.join(sorted(causes))}"
     return ""
 
 
@@ -115,6 +128,15 @@ def _why_blocked(leader: NodeReport, number: int, nodes: Nodes) -> str:
     return "" if leader.peer(number).connected else f"node {number} is not connected to the leader"
 
 
+def _receives_a_replica(node: NodeReport) -> bool:
+    """Return whether one of the node's replicas is a learner, or is about to become one."""
+    return any(
+        all(one.replica != state.replica or one.role == "learner" for one in state.members)
+        for state in node.groups
+        if state.members and not state.removed
+    )
+
+
 def _why_not_ready(leader: NodeReport, state: GroupReport, voter: MemberReport, nodes: Nodes) -> str:
     """Return why a voter could not promptly take part in a commit."""
     if voter.node not in nodes:
@@ -125,9 +147,16 @@ def _why_not_ready(leader: NodeReport, state: GroupReport, voter: MemberReport, 
         return f"node {voter.node} has no intact replica"
     if blocked := _why_blocked(leader, voter.node, nodes):
         return blocked
+    if own.term > state.term:
+        return f"node {voter.node} has seen a later term than the leader"
+    missing = state.commit_index - max(voter.match_index, own.flushed_index)
+    if _receives_a_replica(node) and (node.verdict is None or node.verdict.state is not State.UNFIT):
+        # The node's verdict and lag describe its new replica, so only this voter's own position counts.
+        needs_snapshot = state.commit_index - missing < state.first_index - 1
+        return f"node {voter.node} is far behind" if needs_snapshot or missing > LAG_ENTRIES_MAX else ""
     if node.verdict is not None and node.verdict.state in NOT_KEEPING_UP:
         return f"node {voter.node} {NOT_KEEPING_UP[node.verdict.state]}"
     # The verdict does not cover an older server, or what an older leader has seen.
-    entries = 0 if peer.lag_seconds else state.commit_index - max(voter.match_index, own.flushed_index)
+    entries = 0 if peer.lag_seconds else missing
     behind = peer.left_behind or peer.lag_seconds > LAG_S_MAX or entries > LAG_ENTRIES_MAX
     return f"node {voter.node} is far behind" if behind else ""

@@ -22,7 +22,7 @@ from paramserver.consensus.runtime.interface import Committed, Refused
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.rpc.calls import Context, MethodHandlers
 from paramserver.server.rpc.groups import Groups, propose
-from paramserver.server.rpc.unary_client import UnaryClient
+from paramserver.server.rpc.relay import Relay
 from paramserver.server.shard.machine import commands, results
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import read
@@ -43,18 +43,20 @@ Join: TypeAlias = Callable[[pb.JoinRequest, Context], Awaitable[pb.JoinResponse]
 class InternalService:
     """Serves the other nodes of the cluster."""
 
-    def __init__(self, groups: Groups, cluster: bytes, orders: Order | None = None) -> None:
-        """If `orders` is None, the service does not provide the `Order` call."""
+    def __init__(self, groups: Groups, cluster: bytes, orders: Order, relay: Relay) -> None:
         self._groups = groups
         self._cluster = cluster
         self._orders = orders
+        self._relay = relay
 
     def handlers(
         self, calls: MethodHandlers, consult: Consult | None = None, join: Join | None = None
     ) -> grpc.GenericRpcHandler:
-        methods: dict[Method, Any] = {Method.EXECUTE: self._execute}
-        if self._orders is not None:
-            methods[Method.ORDER] = self._orders
+        methods: dict[Method, Any] = {
+            Method.EXECUTE: self._execute,
+            Method.ORDER: self._orders,
+            Method.RELAY: self._relay.serve,
+        }
         if consult is not None:
             methods[Method.CONSULT] = consult
         if join is not None:
@@ -96,11 +98,11 @@ class InternalService:
 class Executor:
     """Implements `catalogue.reconciler.Execute`. Commands for groups that this node leads go directly to `local`."""
 
-    def __init__(self, groups: Groups, local: InternalService, cluster: bytes, unary: UnaryClient) -> None:
+    def __init__(self, groups: Groups, local: InternalService, cluster: bytes, relay: Relay) -> None:
         self._groups = groups
         self._local = local
         self._cluster = cluster
-        self._unary = unary
+        self._relay = relay
 
     async def __call__(self, group: GroupId, command: commands.Small) -> ShardReply:
         known = self._known(group, command)
@@ -119,11 +121,16 @@ class Executor:
                 return await self._ask(node, group, raw)
             except Refusal as refusal:
                 last = refusal
-                leader = self._groups.node_at(refusal.leader_address)
+                leader = self._member_at(group, refusal.leader_address)
                 if leader:
                     self._groups.announced(group, refusal.term, leader)
                     waiting.insert(0, leader)
         raise last
+
+    def _member_at(self, group: GroupId, address: str) -> NodeId:
+        """Return the node at this address, or 0. Several nodes may share it, so a member of the group comes first."""
+        members = [node for _, node in self._groups.places(group) if self._groups.addresses.get(node) == address]
+        return members[-1] if members else self._groups.node_at(address)
 
     def _known(self, group: GroupId, command: commands.Small) -> ShardReply | None:
         """Return the command's reply if this node's replica of the group has already applied it, or else None.
@@ -149,7 +156,7 @@ class Executor:
         """Send the command to one node and return its reply. Raise `Refusal` if that fails."""
         if node == self._groups.node:
             try:
-                async with asyncio.timeout(ATTEMPT_TIMEOUT_S * self._unary.patience):
+                async with asyncio.timeout(ATTEMPT_TIMEOUT_S * self._relay.patience):
                     return _reply(await self._local.commit(group, raw))
             except TimeoutError:
                 raise Refusal(Reason.NOT_READY, f"group {group} did not commit in time") from None
@@ -157,11 +164,7 @@ class Executor:
         if not address:
             raise Refusal(Reason.NOT_READY, f"the address of node {node} is unknown")
         request = pb.ExecuteRequest(cluster=self._cluster, group=group, command=raw)
-        return _reply(
-            (
-                await self._unary.call(address, Method.EXECUTE.path, request, pb.ExecuteResponse, ATTEMPT_TIMEOUT_S)
-            ).result
-        )
+        return _reply((await self._relay.call(node, address, Method.EXECUTE, request, ATTEMPT_TIMEOUT_S)).result)
 
 
 def _reply(raw: bytes) -> ShardReply:

@@ -19,6 +19,7 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
 from paramserver.consensus.runtime import GroupHandle
 from paramserver.consensus.runtime.interface import Outcome
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.placement.facts import ClusterFacts
 from paramserver.server.catalogue.placement.records import FIRST_REPLICA, GroupMembers
 from paramserver.server.catalogue.state import NodeRecord, NodeState
@@ -129,6 +130,14 @@ class Groups:
                 configuration = hosted.handle.configuration
             found.update(home_of(configuration, member) for member in members_of(configuration))
         return found
+
+    def certain_holders(self) -> set[NodeId]:
+        """Return the nodes that have a member, without group 0's unless this node has a replica of it.
+
+        The directory does not record that group 0 has dropped voters, so it may list them indefinitely.
+        """
+        known = [group for group in self.layout if group != CATALOGUE_GROUP or group in self.hosted]
+        return {node for group in known for _, node in self.places(group)}
 
     def announced(self, group: GroupId, term: int, node: NodeId) -> None:
         """Record the leader of a group, which need not have a replica on this node."""

@@ -1,6 +1,6 @@
 """Lets the leader of the metadata group (group 0) query the nodes and send them orders, such as creating a replica.
 
-This module implements `catalogue.observations.NodeClient`. It calls other nodes over gRPC with a timeout. For its own
+This module implements `catalogue.observations.NodeClient`. It calls other nodes through `relay.py`. For its own
 node, it calls the handlers directly. A node counts as up only if it responds with the data directory id that group 0
 has recorded for it. `orders.py` is the receiving side.
 """
@@ -25,6 +25,7 @@ from paramserver.server.catalogue.placement.records import Placement
 from paramserver.server.catalogue.state import ModelId, NodeRecord, NodeState
 from paramserver.server.observe.node_status import name_of
 from paramserver.server.rpc.groups import Groups
+from paramserver.server.rpc.relay import Relay
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import read
@@ -43,6 +44,7 @@ class GrpcNodeClient:
         self,
         groups: Groups,
         unary: UnaryClient,
+        relay: Relay,
         *,
         term: int,
         cluster: bytes,
@@ -53,6 +55,7 @@ class GrpcNodeClient:
     ) -> None:
         self._groups = groups
         self._unary = unary
+        self._relay = relay
         self._term = term
         self._cluster = cluster
         self._protocol = protocol
@@ -168,7 +171,7 @@ class GrpcNodeClient:
             if node.node == self._groups.node:
                 status = await self._own_status(request)
             else:
-                status = await self._unary.call(node.address, Method.STATUS.path, request, pb.NodeStatus, ASK_TIMEOUT_S)
+                status = await self._relay.call(node.node, node.address, Method.STATUS, request, ASK_TIMEOUT_S)
         except Refusal:
             return None
         return status if (status.node, status.cluster) == (node.node, self._cluster) else None
@@ -233,7 +236,7 @@ class GrpcNodeClient:
         request.term = self._term
         if home.node == self._groups.node:
             return await self._own_order(request)
-        return await self._unary.call(home.address, Method.ORDER.path, request, pb.OrderResponse, ORDER_TIMEOUT_S)
+        return await self._relay.call(home.node, home.address, Method.ORDER, request, ORDER_TIMEOUT_S)
 
 
 def observed_group(state: pb.GroupState) -> ObservedGroup | None:

@@ -7,6 +7,7 @@ of `catalogue.administration`. The catalogue plans and executes the changes.
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Mapping
 
 from paramserver.common.errors import invalid
 from paramserver.server.catalogue import protos
@@ -52,7 +53,7 @@ class ReshapeService:
             directory=placement.directory,
             nodes=[protos.from_node(node) for _, node in sorted(placement.nodes.items())],
             up=sorted(survey.up),
-            groups=[_group(observed) for _, observed in sorted(survey.groups.items())],
+            groups=[_group(observed, survey.zones) for _, observed in sorted(survey.groups.items())],
             moves=[
                 pb.MoveDescription(
                     move=move.move,
@@ -148,7 +149,7 @@ def _address(field: str, text: str) -> str:
     return text
 
 
-def _group(observed: ObservedGroup) -> pb.GroupDescription:
+def _group(observed: ObservedGroup, zones: Mapping[int, str]) -> pb.GroupDescription:
     configuration = observed.configuration
     joint = bool(configuration.outgoing)
 
@@ -168,6 +169,7 @@ def _group(observed: ObservedGroup) -> pb.GroupDescription:
                 role=role(replica),
                 match_index=observed.match.get(replica, 0),
                 node_uuid=observed.uuid_of(replica),
+                zone=zones.get(observed.node_of(replica), ""),
             )
             for replica in (*configuration.voters, *sorted(observed.members - set(configuration.voters)))
         ],

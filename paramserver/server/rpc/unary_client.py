@@ -95,6 +95,11 @@ class UnaryClient:
         await self._channels.close()
 
 
+def is_silence(refusal: Refusal) -> bool:
+    """Return whether a call has failed without a response from the other server."""
+    return not refusal.has_detail and refusal.code in ("UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED")
+
+
 def refusal_of(error: grpc.aio.AioRpcError) -> Refusal:
     """Convert a gRPC error into a `Refusal`, with the other node's error details if it sent any."""
     detail = next((value for key, value in error.trailing_metadata() or () if key == ERROR_METADATA_KEY), None)

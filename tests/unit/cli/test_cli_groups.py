@@ -94,6 +94,17 @@ def test_list_shows_members_moves_and_their_progress(admin: ScriptedAdmin, capsy
     ]
 
 
+def test_list_shows_the_zones_of_each_group(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
+    """Node 3 does not respond, and waits to be drained."""
+    first = group(1, 1, 1, 2, 3)
+    members = tuple(replace(one, zone=zone) for one, zone in zip(first.members, ("a", "b", ""), strict=True))
+    admin.views = (replace(HEALTHY, groups=(replace(first, members=members),), moves=(move(0, 1, 3, 0),)),)
+    assert command("group", "list") == codes.OK
+    head, row, note = (" ".join(line.split()) for line in capsys.readouterr().out.splitlines())
+    assert (head, row) == ("group leader term on nodes in zones moving", "1 1 4 1 2 3 a b ? 3 -> ?")
+    assert note == "group 1: its replica on node 3 waits to be moved"
+
+
 def test_list_json_contains_leader_and_members(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
     assert command("group", "list", "--json") == codes.OK
     shown = json.loads(capsys.readouterr().out)

@@ -3,15 +3,27 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 
+from paramserver.admin import status
+from paramserver.admin.health import UNKNOWN_MEMBERS, assess, view_of
+from paramserver.admin.requests import Admin, ClusterView
 from paramserver.admin.status import Answer, MemberReport, UnreachableNode
 from paramserver.cli import codes, entry
 from paramserver.cli.cluster import health
 from paramserver.server.observe.redundancy import groups_needing
+from paramserver.v1 import paramserver_pb2 as pb
+from tests.unit.cli import scripted_admin
 from tests.unit.cli.status_helpers import GROUP, NODE, healthy_nodes
+
+VIEW = ClusterView(
+    1,
+    tuple(scripted_admin.node(number, node_uuid=NODE.node_uuid) for number in (1, 2, 3, 4)),
+    tuple(scripted_admin.group(number, 1, 1, 2, 3) for number in (0, 1)),
+    (),
+    (),
+)
 
 
 def cluster(match: dict[int, int], *, commit: int = 100, joint: bool = False) -> list[Answer]:
@@ -30,12 +42,12 @@ def cluster(match: dict[int, int], *, commit: int = 100, joint: bool = False) ->
 def test_group_is_healthy_only_if_its_leader_is_serving() -> None:
     """Group 1 counts as served by node 1 until that leader reports that it is not serving."""
     responses = cluster({1: 100, 2: 100})
-    assert health.health_of(responses, None).serving == {0: 0, 1: 1}, "no node hosts group 0 here"
+    assert assess(responses, None).serving == {0: 0, 1: 1}, "no node hosts group 0 here"
     not_serving = [
         replace(response, groups=(replace(response.groups[0], serving=False),))  # type: ignore[union-attr]
         for response in responses[:2]
     ]
-    assert health.health_of(not_serving, None).serving[1] == 0
+    assert assess(not_serving, None).serving[1] == 0
 
 
 def test_node_can_stop_only_if_an_up_to_date_majority_remains() -> None:
@@ -68,7 +80,7 @@ def test_health_fails_without_writes_and_strict_fails_on_a_warning(
 ) -> None:
     """Node 1 leads, and the listed nodes have full disks. Node 2 may stop only if no disk is full."""
     responses = [replace(node, disk_full=node.node in full) for node in healthy_nodes()]
-    monkeypatch.setattr(health, "poll_nodes", lambda *_: (responses, None))
+    monkeypatch.setattr(health, "poll_nodes", lambda *_: (responses, VIEW))
     for flags, code in (((), plain), (("--strict",), strict), (("--without", "2"), strict)):
         assert entry.dispatch(["health", "--servers", "a:1", *flags]) == code
 
@@ -76,6 +88,26 @@ def test_health_fails_without_writes_and_strict_fails_on_a_warning(
 @pytest.mark.parametrize(("node", "code"), [(3, codes.OK), (4, codes.OK), (9, codes.USAGE)])
 def test_only_a_node_of_the_cluster_can_be_spared(node, code, monkeypatch):
     """Nodes 1 to 3 respond, and the metadata group also records node 4."""
-    view = SimpleNamespace(nodes=[SimpleNamespace(node=4, address="h:4", state="active")], groups=[])
-    monkeypatch.setattr(health, "poll_nodes", lambda *_: (healthy_nodes(), view))
+    monkeypatch.setattr(health, "poll_nodes", lambda *_: (healthy_nodes(), VIEW))
     assert entry.run(["health", "--servers", "a:1", "--without", str(node)]) == code
+
+
+def test_strict_health_fails_without_the_list_of_nodes() -> None:
+    assert assess(healthy_nodes(), VIEW).level == "OK"
+    found = assess(healthy_nodes(), None)
+    assert (found.level, found.problems) == ("WARNING", [UNKNOWN_MEMBERS])
+
+
+def test_a_group_of_which_no_replica_responds_is_not_overlooked(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Neither the statuses nor the leader's list mention group 2."""
+    described = pb.ClusterDescription(groups=[pb.GroupDescription(group=group) for group in range(3)])
+    monkeypatch.setattr(Admin, "members", lambda _: VIEW)
+    monkeypatch.setattr(status, "cluster_of", lambda *_, **__: described)
+    found = assess(healthy_nodes(), view_of(healthy_nodes(), 1))
+    assert (found.level, found.serving) == ("UNAVAILABLE", {0: 1, 1: 1, 2: 0})
+
+
+def test_a_server_with_another_directory_does_not_allow_a_stop(monkeypatch: pytest.MonkeyPatch) -> None:
+    *others, third = healthy_nodes()
+    monkeypatch.setattr(health, "poll_nodes", lambda *_: ([*others, replace(third, node_uuid="ff")], VIEW))
+    assert entry.dispatch(["health", "--servers", "a:1", "--without", "2"]) == codes.CHECK_FAILED

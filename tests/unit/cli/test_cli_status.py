@@ -121,6 +121,12 @@ def test_status_shows_members_moves_and_node_states() -> None:
     assert placement["moves"][0]["stage"] == "swap"
 
 
+def test_status_lists_both_nodes_that_share_an_address() -> None:
+    view = ClusterView(5, (node(2, address="h:1", state="draining"), node(1, node_uuid="00")), (), (), ())
+    rows = [" ".join(line.split()) for line in command.lines((replace(NODE, address="h:1"),), view=view)]
+    assert {"1 h:1 up 2 0.1.0 numpy", "2 h:1 UNREACHABLE (another node has its address)"} <= set(rows)
+
+
 def test_status_works_without_a_metadata_group_leader() -> None:
     shown = "\n".join(command.lines((NODE,)))
     assert "group 0 has no reachable leader" in shown
@@ -154,6 +160,7 @@ def test_tables_fit_the_width_with_long_names_and_many_groups() -> None:
 
 SERVING = replace(NODE, groups=(replace(GROUP, group=0, serving=True, blocks=()), replace(GROUP, serving=True)))
 DIVERGED = replace(FOLLOWER, groups=(replace(FOLLOWER.groups[0], blocks=(BlockReport(1, 0, 7, "cd" * 16),)),))
+NO_RECORDS = ClusterView(5, (), (), (), ())
 SERVED = "nodes respond; every group has a working leader"
 
 
@@ -182,7 +189,7 @@ def test_status_begins_with_the_health_and_its_reasons(responses: tuple[Answer, 
 def test_models_and_runs_precede_the_groups_and_internal_models_follow_them() -> None:
     models = tuple(replace(MODEL, model=at, name=name) for at, name in enumerate(("gpt", "gpt@7", "digits"), 1))
     run = {"name": "gpt", "step": 7, "active": True, "storage": "servers", "versions": [{"age_s": 3}]}
-    shown = command.lines((replace(SERVING, models=models),), stored=[run])
+    shown = command.lines((replace(SERVING, models=models),), stored=[run], view=NO_RECORDS)
     first = [line.split()[0] for line in shown if line]
     assert first[:6] == ["health", "model", "digits", "run", "gpt", "cluster"]
     assert first[-3:] == ["internal", "gpt", "gpt@7"]
@@ -192,7 +199,8 @@ def test_the_verdict_stays_visible_on_a_terminal(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """With twelve data groups, the summary fits 24 lines, and --all repeats the verdict. A pipe gets every replica."""
-    monkeypatch.setattr(health, "poll_nodes", lambda *_, **__: (healthy_nodes(groups=13), None))
+    view = replace(NO_RECORDS, nodes=tuple(node(number, node_uuid=NODE.node_uuid) for number in (1, 2, 3)))
+    monkeypatch.setattr(health, "poll_nodes", lambda *_, **__: (healthy_nodes(groups=13), view))
     monkeypatch.setenv("LINES", "24")
     monkeypatch.setenv("COLUMNS", "100")
 

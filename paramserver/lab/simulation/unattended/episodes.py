@@ -203,7 +203,7 @@ def a_server_is_cut_off(fleet: Fleet) -> bool:
 
 @episode
 def only_the_metadata_leader_loses_a_server(fleet: Fleet) -> bool:
-    """The voters of the other groups keep up with their own leaders, so they must stay."""
+    """The voters of the other groups keep up with their own leaders, so they must stay. A worker can restart."""
     fleet.calm_down()
     world, here = fleet.world, fleet.leader(CATALOGUE_GROUP)
     victim = next((one for one in fleet.holders() if one is not here and fleet.oracle.survives_loss_of([one])), None)
@@ -214,12 +214,12 @@ def only_the_metadata_leader_loses_a_server(fleet: Fleet) -> bool:
     links = [(here.node, victim.node), (victim.node, here.node)]
     fleet.note("a broken link", here, victim)
     world.network.cut(links)
-    with fleet.stalling():  # Opening a model needs a link from the metadata leader to each group's leader.
-        for _ in range(10 * HEAL_AFTER_S):
-            sleep(0.25)
-            kept = [group for group in kept if world.leader(group) is leaders[group]]
-            if moved := [group for group in kept if victim not in fleet.oracle.healthy_voters(group)]:
-                raise Violated(f"healing moved a voter of group {moved[0]} that kept up with its leader")
+    fleet.restart_worker()  # Opening a model needs a route from the metadata leader to each group's leader.
+    for _ in range(10 * HEAL_AFTER_S):
+        sleep(0.25)
+        kept = [group for group in kept if world.leader(group) is leaders[group]]
+        if moved := [group for group in kept if victim not in fleet.oracle.healthy_voters(group)]:
+            raise Violated(f"healing moved a voter of group {moved[0]} that kept up with its leader")
     world.network.heal(links)
     return True
 

@@ -72,6 +72,7 @@ def full_scrape() -> str:
     version, lease = SimpleNamespace(layout=RUN_LAYOUT, weights=10), SimpleNamespace(held=True)
     run = SimpleNamespace(model=9, spec=SimpleNamespace(name="run"), rounds=(), published=[version], leases=[lease])
     collector._catalogue = lambda: [model, run, stored]
+    collector._holders = lambda: {1, 2}
     collector._gauges = lambda: dict.fromkeys(GAUGES, 1.0)
     collector._disk.seen = Space(1, 1, 1, 1)
     return asyncio.run(collector.text()).decode()

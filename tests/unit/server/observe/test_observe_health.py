@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from paramserver.server.catalogue.state import NodeRecord, NodeState
 from paramserver.server.observe.health import judge
 from paramserver.server.observe.node_status import (
     MemberReport,
@@ -57,13 +58,14 @@ def test_a_cluster_that_grew_to_three_nodes_needs_a_rebalance(voters):
     ],
 )
 def test_only_harmful_lag_is_a_warning(peer, cause):
-    """The leader reports on node 3. A group of five voters could lose a server in each case."""
+    """The leader reports on node 3. A group of five voters could lose a server, but is not complete either."""
     leader, second, third = healthy_nodes()
     health = judge([seeing(leader, peer), seeing(second, PeerReport(3)), third])
     assert health.problems == ([f"{FRAGILE}node 3 {cause}"] if cause else [])
     assert health.lag_seconds == {1: 0, 2: 0, 3: peer.lag_seconds if peer.connected else None}
     leader, *others = healthy_nodes(5, 5)
-    assert judge([seeing(leader, peer), *others]).level == "OK"
+    expected = [f"groups 0 1 cannot count on every voter: node 3 {cause}"] if cause else []
+    assert judge([seeing(leader, peer), *others]).problems == expected
 
 
 @pytest.mark.parametrize("change", [{"replica": 70_000}, {"forgetful": True}, {"distrusted": "wrong"}, None])
@@ -185,4 +187,68 @@ def test_a_silent_address_of_no_known_node_is_a_problem_only_while_a_member_is_m
     """A list of servers or a DNS name may still have the address of a removed node."""
     former = UnreachableNode(address="h:9", cause="refused")
     assert not judge([*healthy_nodes(), former]).problems
-    assert judge([*healthy_nodes()[:2], former]).problems == ["no response from h:9: refused"]
+    assert judge([*healthy_nodes()[:2], former]).problems[-1] == "no response from h:9: refused"
+
+
+def records(count, **changes_of_node_3):
+    found = {node: NodeRecord(node, f"h:{node}", b"\0") for node in range(1, count + 1)}
+    return found | {3: replace(found[3], **changes_of_node_3)}
+
+
+@pytest.mark.parametrize("size", [2, 3])
+def test_a_waiting_successor_is_no_voter(size):
+    """No alarm reports it yet, and it leaves fewer than three serving nodes."""
+    *others, last = healthy_nodes(size, size)
+    waiting = replace(last, state="waiting", groups=(), node_uuid="ff")
+    for known in (None, records(3)):
+        assert judge([*others, waiting], (), known).problems == [f"{FRAGILE}node {size} has no intact replica"]
+
+
+@pytest.mark.parametrize(
+    ("record", "cause"),
+    [
+        ({}, ""),
+        ({"state": NodeState.NO_LEADERS}, ""),
+        ({"node_uuid": b"another"}, "has no intact replica"),
+        ({"node_uuid": b""}, "is not recorded yet"),
+        ({"state": NodeState.DRAINING}, "is draining"),
+    ],
+)
+def test_a_voter_counts_only_with_its_recorded_directory_and_if_it_stays(record, cause):
+    assert judge(healthy_nodes(), (), records(3, **record)).problems == ([f"{FRAGILE}node 3 {cause}"] if cause else [])
+
+
+def test_a_successor_with_a_new_number_does_not_hide_the_node_whose_address_it_has():
+    first, second, _, fourth = healthy_nodes(4, 3)
+    found = judge([first, second, replace(fourth, address="h:3")], (), records(4))
+    assert found.problems == [f"{FRAGILE}node 3 does not respond"]
+
+
+def test_a_deposed_leader_does_not_pass():
+    *others, third = healthy_nodes()
+    assert judge([*others, with_replicas(third, term=4)]).level == "WARNING"
+
+
+def test_dead_spares_and_drained_nodes_do_not_ask_for_more_replicas_or_zones():
+    first, _, third = healthy_nodes(3, 1)
+    dead = UnreachableNode("h:2", "timed out", 2)
+    assert judge([first, dead, third], (), records(3)).level == "OK"
+    *voters, drained = (replace(node, zone="ab"[node.node > 3]) for node in healthy_nodes(4, 3))
+    known = records(4) | {4: NodeRecord(4, "h:4", b"\0", NodeState.DRAINING)}
+    assert judge([*voters, drained], (), records(4)).level == "WARNING"
+    assert judge([*voters, drained], (), known).level == "OK"
+
+
+@pytest.mark.parametrize(
+    ("verdict", "commit", "cause"),
+    [("catching up", 20, ""), ("unknown", 20, ""), ("catching up", 5000, "is far behind"), ("unfit", 20, "is unfit")],
+)
+def test_a_node_that_receives_a_replica_is_judged_by_each_of_its_voters(verdict, commit, cause):
+    """Node 3 is a learner of group 1, which makes it lag as a whole."""
+    leader, second, third = healthy_nodes()
+    learner = replace(third.groups[0], group=1, replica=70_000, members=(MemberReport(70_000, 3, "learner", 0),))
+    third = replace(third, groups=(third.groups[0], learner), pace=PaceReport(verdict=VerdictReport(verdict)))
+    leader = seeing(with_replicas(leader, commit_index=commit), PeerReport(3, lag_seconds=60))
+    second = with_replicas(second, flushed_index=commit)
+    about_group_0 = [one for one in judge([leader, second, third]).problems if " 0 " in one]
+    assert [one.rpartition("node 3 ")[2] for one in about_group_0] == [cause] * bool(cause)
