@@ -129,8 +129,8 @@ class Executor:
 
     def _member_at(self, group: GroupId, address: str) -> NodeId:
         """Return the node at this address, or 0. Several nodes may share it, so a member of the group comes first."""
-        members = [node for _, node in self._groups.places(group) if self._groups.addresses.get(node) == address]
-        return members[-1] if members else self._groups.node_at(address)
+        members, addresses = {node for _, node in self._groups.places(group)}, self._groups.addresses
+        return max((node for node in addresses if addresses[node] == address), key=members.__contains__, default=0)
 
     def _known(self, group: GroupId, command: commands.Small) -> ShardReply | None:
         """Return the command's reply if this node's replica of the group has already applied it, or else None.
