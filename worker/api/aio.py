@@ -310,7 +310,7 @@ class Client:
         return await settled(self._client._start_grow(name, max_rows, timeout))
 
     async def divide(self, name: str, *, timeout: float = LOAD_TIMEOUT_S) -> Description:
-        """Divide a model's tables again, into one part per server that can lead.
+        """Divide a model's tables again, into as many parts as a new model would get.
 
         It takes the same arguments and raises the same errors as [`paramserver.Client.divide`][].
         """

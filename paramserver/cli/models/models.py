@@ -501,7 +501,9 @@ GROW = Verb(
     _grow,
 )
 DIVIDE = Verb(
-    "Divide a model's embedding tables again, into one part per server that can lead. Stop its workers first.\n"
+    "Divide a model's embedding tables again, into as many parts as a new model would get. Stop its workers first.\n"
+    "That is usually one part per server that can lead. A small model, or one with many asynchronous workers, may get\n"
+    "fewer parts. A model that would not fit into memory otherwise gets more.\n"
     "The command copies the model. If it is interrupted, the model stays as it was.",
     f"example:\n  paramserver model divide clicks {SOME}\n",
     (MODEL, SERVERS, TIMEOUT._replace(default=3600.0), JSON),

@@ -421,7 +421,11 @@ class ModelAdmin:
         return self._calls.start(work(), timeout, f"growing {name!r}", lambda: self._catalogue.problem)
 
     def divide(self, name: str, *, timeout: float = LOAD_TIMEOUT_S) -> Description:
-        """Divide a model's tables again, into one part per server that can lead. Use this after the cluster has grown.
+        """Divide a model's tables again, into as many parts as a new model would get.
+
+        Use this after the cluster has grown. A model usually gets one part per server that can lead. A small model, or
+        one with many asynchronous workers, may get fewer parts. A model that would not fit into memory otherwise gets
+        more.
 
         The model's workers must be stopped. The call copies the model into its next generation, and spools the rows in
         the temporary directory. If it is interrupted, the model stays as it was. Training resumes bit-identically.
