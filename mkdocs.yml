@@ -70,6 +70,7 @@ nav:
       - Home: README.md
       - Overview and installation: repository/README.md
       - concepts.md
+      - guarantees.md
       - examples.md
       - stability.md
   - The three uses:
@@ -174,6 +175,7 @@ nav:
       - internals/tables.md
       - internals/publishing.md
       - internals/run.md
+      - internals/native.md
       - invariants.md
       - formats.md
       - testing.md

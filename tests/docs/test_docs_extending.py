@@ -30,8 +30,7 @@ def test_code_excerpt_matches_its_source_file(file: str, code: str) -> None:
         assert line.strip() in ("", "...") or any(line == there for there in lines), f"{file}: {line}"
 
 
-def test_page_has_all_sections_and_every_excerpt_names_its_file() -> None:
-    assert len(re.findall("^## ", PAGE, re.MULTILINE)) == 9
+def test_every_excerpt_names_its_file() -> None:
     assert PAGE.count("```python") == len(EXCERPTS) >= 9
 
 

@@ -1,4 +1,7 @@
-"""Tests that tests/README.md cites only existing tests, and covers every fault, invalid input and Raft rule."""
+"""Tests that the documentation cites only existing tests.
+
+tests/README.md must also cover every fault, invalid input and Raft rule, and each guarantee must name its test.
+"""
 
 import ast
 import re
@@ -12,6 +15,7 @@ from tests.mutations import catalogue
 
 TESTS = Path(__file__).resolve().parents[1]
 DOCUMENT = TESTS / "README.md"
+MANUAL = TESTS.parent / "docs"
 
 FAULT_ROWS = {*range(1, 16), *range(17, 28), 29, 31, 33, 34, 35}
 """Faults 16, 28 and 32 are listed only with the chaos runs."""
@@ -102,3 +106,17 @@ def test_a_name_that_is_wrong_is_noticed() -> None:
     assert exists(Path(__file__).name, "test_a_name_that_is_wrong_is_noticed")
     assert not exists(Path(__file__).name, "test_a_name_that_is_missing")
     assert not exists("test_nowhere.py", "test_a_name_that_is_wrong_is_noticed")
+
+
+def test_the_manual_cites_only_existing_tests() -> None:
+    cited = [(page.name, *test) for page in MANUAL.rglob("*.md") for test in _NAMED.findall(page.read_text())]
+    assert [(page, file, test) for page, file, test in cited if not exists(file, test)] == []
+
+
+def test_every_guarantee_names_its_tests() -> None:
+    """The last cell of a row holds only citations that the test above checks. Only a non-promise may have none."""
+    promised, not_promised = (MANUAL / "guarantees.md").read_text().split("## What is not promised")
+    for text, allowed in ((promised, {"Test"}), (not_promised, {"Test", "None"})):
+        cells = re.findall(r"^\| .+ \| (.*) \|$", text, re.MULTILINE)
+        assert len(cells) > 1
+        assert {one for cell in cells for one in cell.split(", ") if not _NAMED.fullmatch(one)} <= allowed
