@@ -7,18 +7,30 @@ from statistics import median
 
 from benchmarks.common.markdown import grid
 from benchmarks.common.results import stored
-from benchmarks.deployed import report as deployed
 from benchmarks.faults import report as faults
 from benchmarks.faults.peers import report as peers
 from benchmarks.faults.peers.system import KILL_SERVER
 from benchmarks.push_pull import report as push_pull
-from benchmarks.tables import dlrm
 
-Row = tuple[str, str, str]
-"""What was measured, paramserver's figure, and the figures to compare it with."""
-RESULTS = ("push_pull-figures", "faults_ours", "real_size", "deployed", "dlrm-prefetch")
-FAILING = {"etcd": "etcd", "redis": "Redis with Sentinel"}
-"""The other systems whose failover the README shows, and their labels. The manual has more."""
+Row = tuple[str, str, str, str]
+"""The workload, paramserver's figure, the peer's figure, and the settings that decide the comparison."""
+RESULTS = ("clients", "push_pull-figures", "faults_ours")
+WORKERS, KEYS = 16, 100
+
+
+def _rate(turns: Sequence[dict[str, float]]) -> str:
+    per_s, worst_ms = median(turn["per_s"] for turn in turns), max(turn["worst_ms"] for turn in turns)
+    return f"{per_s:,.0f} per second (median of {len(turns)} turns; slowest update: {worst_ms:,.0f} ms)"
+
+
+def _small_clients() -> Row:
+    systems = stored("clients")["points"][f"rows:{WORKERS}:{KEYS}"]
+    return (
+        f"[Many small clients](docs/benchmarks/clients.md): {WORKERS} asynchronous workers update {KEYS} rows each",
+        _rate(systems["ours"]),
+        f"torch RPC: {_rate(systems['rpc'])}",
+        "paramserver syncs each update to disk on 3 replicas. torch RPC has one server and no disk.",
+    )
 
 
 def _throughput() -> Row:
@@ -28,14 +40,12 @@ def _throughput() -> Row:
     rates = {push_pull.label(row): f"{row['mb_per_s']:,.0f} MB/s" for row in same_workers}
     return (
         (
-            f"[Throughput](docs/benchmarks/push-pull.md) of {ours['workers']} workers that push gradients and pull "
-            f"weights of {ours['model_mb']} MiB"
+            f"[Dense throughput](docs/benchmarks/push-pull.md): {ours['workers']} workers push and pull "
+            f"{ours['model_mb']} MiB"
         ),
-        f"{ours['mb_per_s']:,.0f} MB/s, written to disk on {ours['replicas']} replicas ({ours['steps']} steps)",
-        (
-            f"The same transfers and disk writes without consensus: {rates['floor']}. "
-            f"Without replicas or a disk: torch RPC {rates['torch-rpc']}, gloo all-reduce {rates['gloo']}."
-        ),
+        f"{ours['mb_per_s']:,.0f} MB/s ({ours['steps']} steps)",
+        f"torch RPC: {rates['torch-rpc']}; gloo all-reduce: {rates['gloo']}",
+        f"paramserver syncs each step to disk on {ours['replicas']} replicas. The peers have no replicas and no disk.",
     )
 
 
@@ -45,59 +55,25 @@ def _stall(stalls_ms: Sequence[float], faults_name: str) -> str:
 
 def _failover() -> Row:
     runs = dict(peers.grouped(KILL_SERVER, peers.episodes(stored("faults_peers"), stored("faults_ours"))))
-    killed = {name: _stall([run["stall_ms"] for run in runs[name]], "kills") for name in ("paramserver", *FAILING)}
-    others = ", ".join(f"{label} {killed[name]}" for name, label in FAILING.items())
+    killed = {name: _stall([run["stall_ms"] for run in runs[name]], "kills") for name in ("paramserver", "etcd")}
     return (
-        "Median time for which a small model's training [stalls](docs/benchmarks/faults.md) when the leader fails",
+        "[Failover](docs/benchmarks/faults.md): the median stall of a small model when the leader is killed",
+        f"{killed['paramserver']}, with {peers.lost(runs['paramserver'])} lost updates",
+        f"etcd: {killed['etcd']}, with {peers.lost(runs['etcd'])} lost updates",
         (
-            f"Leader killed: {killed['paramserver']}, with {peers.lost(runs['paramserver'])} lost updates. "
-            f"Leader frozen: {_stall(faults.stalls_ms('pause_leader'), 'pauses')}."
-        ),
-        f"Leader killed: {others}.",
-    )
-
-
-def _real_size() -> Row:
-    cases = stored("real_size")["cases"]
-    steady, slower = cases["steady"], cases["slow-leader"]
-    return (
-        (
-            f"Mean [time per step](docs/benchmarks/real-size.md) with {steady['mib']} MiB of weights, "
-            "on three emulated disks of 125 MB/s"
-        ),
-        f"{steady['mean_s']} s (worst of {steady['steps']} steps: {steady['longest_s']} s)",
-        (
-            f"If one of the three disks writes only 60 MB/s, the first 30 steps take {slower['mean_s']} s each "
-            f"instead of {steady['first_30_mean_s']} s."
+            "The election timeouts are the defaults: 300 ms here, 1,000 ms in etcd. paramserver skips that wait if the "
+            f"leader's connections close. A frozen leader costs {_stall(faults.stalls_ms('pause_leader'), 'pauses')}."
         ),
     )
 
 
-def _deployed() -> Row:
-    ratios = deployed.ratios(stored("deployed"))["both-dense"]
-    return (
-        (
-            "Time per step of a dense model with [the Helm chart's settings](docs/benchmarks/deployed.md): "
-            "twelve data groups and TLS"
-        ),
-        f"{median(ratios):.2f} times as long (median of {len(ratios)} runs)",
-        "paramserver with three data groups and without TLS",
-    )
-
-
-def _recommender() -> Row:
-    steps = stored("dlrm-prefetch")["26"]
-    speed = dlrm.speed(steps, "prefetch", "torchrec")
-    return (
-        "Steps per second of [a recommender](docs/benchmarks/tables.md) with 26 embedding tables",
-        f"{speed:.2f} times as many (median of {len(steps['torchrec'])} runs)",
-        "TorchRec, which keeps the tables in the workers' memory and writes nothing to disk",
-    )
+def _release(version: str) -> list[int]:
+    return [int(number) for number in version.split(".")]
 
 
 def headline() -> str:
     """Return the table, followed by the releases that were measured."""
-    rows = [row() for row in (_throughput, _failover, _real_size, _deployed, _recommender)]
-    releases = sorted({stored(name)["versions"]["paramserver"] for name in RESULTS})
-    table = grid(("What was measured", "paramserver", "Compared with"), rows)
+    rows = [row() for row in (_small_clients, _throughput, _failover)]
+    releases = sorted({stored(name)["versions"]["paramserver"] for name in RESULTS}, key=_release)
+    table = grid(("Workload", "paramserver", "Peer", "Settings"), rows)
     return "\n".join([*table, "", f"Measured on paramserver {' and '.join(releases)}."])
