@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: 5e0b8bfd4ec415c5ed846a351ee91b0bf1393321d2cc481dd2f0253c3fce9a6f
+# chart: d0b8a6bf14f95f0fc89602a07a8c83af87206afd05a59407771b3fd5172ecedb
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.
@@ -117,7 +117,7 @@ spec:
     spec:
       enableServiceLinks: false
       # This limits how long the preStop hook may hold up a rollout.
-      terminationGracePeriodSeconds: 86400
+      terminationGracePeriodSeconds: 3600
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -222,7 +222,7 @@ spec:
                     """How long to wait for a cluster that is unavailable, as it is after `helm uninstall`."""
 
 
-                    def seconds_left():
+                    def grace_period_s():
                         """Return the grace period of this pod's deletion, or infinity if it cannot be read.
 
                         If the pod was not deleted, the kubelet is stopping it, perhaps because the node shuts down. No time is left then.
@@ -250,9 +250,13 @@ spec:
                         return read_identity(ReadOnlyFileSystem(), directory)["node"] if Path(directory, "identity").exists() else None
 
 
-                    def wait_while_needed(node, deadline_s):
-                        needed_s = time.monotonic()
-                        while time.monotonic() < min(deadline_s, needed_s + UNAVAILABLE_S):
+                    def wait_while_needed(node, began_s):
+                        """Read the pod in every round, because the kubelet does not interrupt this hook if the period is shortened."""
+                        needed_s, period_s = time.monotonic(), math.inf
+                        while time.monotonic() < needed_s + UNAVAILABLE_S:
+                            period_s = min(period_s, grace_period_s())
+                            if time.monotonic() >= began_s + period_s - STOP_S:
+                                return
                             command = ["paramserver", "health", "--json", f"--without={node}"]
                             check = subprocess.run(command, stdout=subprocess.PIPE, check=False)
                             if check.returncode == 0:
@@ -262,8 +266,9 @@ spec:
                             time.sleep(1)
 
 
-                    if (left_s := seconds_left() - STOP_S) > 0 and (number := own_number()):
-                        wait_while_needed(number, time.monotonic() + left_s)
+                    start_s = time.monotonic()
+                    if grace_period_s() > STOP_S and (number := own_number()):
+                        wait_while_needed(number, start_s)
           resources:
             requests:
               cpu: "2"

@@ -17,8 +17,11 @@ groups:
         annotations:
           summary: Group {{ $labels.group }} has no leader
           description: Models in this group cannot make steps. `paramserver status` shows which nodes are missing.
+      # A server that is down and has no replicas does not count in cluster_nodes, and fires no alert.
       - alert: ParamserverNodeDown
-        expr: up{job="paramserver"} == 0
+        expr: >-
+          up{job="paramserver"} == 0
+          unless on (job) (max by (job) (paramserver_cluster_nodes) <= sum by (job) (paramserver_serving))
         for: 1m
         labels: {severity: warning}
         annotations:

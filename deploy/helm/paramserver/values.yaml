@@ -8,8 +8,12 @@ image:
 replicas: 3
 
 # The initial number of servers, which never changes. Unset: `helm upgrade` keeps it, and anything else uses `replicas`.
-# Once the cluster has grown, set it for `helm template`, and for `helm install` on the volumes of an earlier release.
+# Always set it for `helm template` and Argo CD, and for `helm install` on the volumes of an earlier release.
 founders:
+
+# How long a deleted pod may keep serving while a group needs its server. Keep it above the time to rebuild a server, and
+# well below the terminationGracePeriod of a Karpenter node pool, or Karpenter bypasses the disruption budget.
+terminationGracePeriodSeconds: 3600
 
 # true: a Role lets the namespace's default service account read the servers' pods. A server then stops immediately
 # when its node shuts down. false: it cannot tell that from a rollout, and waits while a group needs it.

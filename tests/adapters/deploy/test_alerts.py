@@ -22,7 +22,7 @@ def series(*targets: str) -> list[dict[str, str]]:
     all_series = []
     for node, up in enumerate(targets, start=1):
         labels = f'job="paramserver",instance="server-{node}"'
-        values = {f"paramserver_cluster_nodes{{{labels}}}": 3}
+        values = {f"paramserver_cluster_nodes{{{labels}}}": 3, f"paramserver_serving{{{labels}}}": 1}
         values |= {f'paramserver_group_leading{{{labels},group="{group}"}}': int(group == node) for group in (1, 2)}
         all_series.append({"series": f"up{{{labels}}}", "values": up})
         all_series += [
@@ -55,6 +55,7 @@ def test_the_configuration_and_its_rules_are_valid() -> None:
     [
         ((UP, UP, UP), {}),
         ((UP, UP, DOWN), {"NodeDown": "warning"}),
+        ((UP, UP, UP, DOWN), {}),  # The fourth server is a spare.
         ((UP, UP, GONE), {"NodeMissing": "warning"}),
         ((UP, GONE, GONE), {"NodeMissing": "warning", "GroupWithoutLeader": "critical"}),
         ((DOWN, DOWN, DOWN), {"NodeDown": "warning", "ClusterDown": "critical"}),

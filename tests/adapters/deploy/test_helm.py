@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -256,6 +257,15 @@ def test_a_server_may_read_only_the_pods_of_servers(api: Daemons) -> None:
     assert not any([may("get", "pod/other"), may("list", "pods"), may("delete", "pod/paramserver-3")])
     release.upgrade(readOwnPod=False)
     wait_for(lambda: not may("get", "pod/paramserver-3"), "the end of the permission", 60, 0.1)
+
+
+@pytest.mark.parametrize(("value", "expected"), [(None, 3600), (600, 600)])
+def test_the_grace_period_is_a_value(value: int | None, expected: int) -> None:
+    """`--reuse-values` passes no value from an installation of 0.10.0."""
+    command = ["helm", "template", "paramserver", str(chart.CHART), "-s", "templates/servers.yaml", "-f", "-"]
+    values = yaml.dump({"terminationGracePeriodSeconds": value})
+    rendered = subprocess.run(command, input=values, text=True, capture_output=True, check=True).stdout
+    assert f"terminationGracePeriodSeconds: {expected}\n" in rendered
 
 
 def test_a_zone_in_the_values_replaces_the_label(api: Daemons) -> None:

@@ -15,7 +15,7 @@ UNAVAILABLE_S = 30
 """How long to wait for a cluster that is unavailable, as it is after `helm uninstall`."""
 
 
-def seconds_left():
+def grace_period_s():
     """Return the grace period of this pod's deletion, or infinity if it cannot be read.
 
     If the pod was not deleted, the kubelet is stopping it, perhaps because the node shuts down. No time is left then.
@@ -43,9 +43,13 @@ def own_number():
     return read_identity(ReadOnlyFileSystem(), directory)["node"] if Path(directory, "identity").exists() else None
 
 
-def wait_while_needed(node, deadline_s):
-    needed_s = time.monotonic()
-    while time.monotonic() < min(deadline_s, needed_s + UNAVAILABLE_S):
+def wait_while_needed(node, began_s):
+    """Read the pod in every round, because the kubelet does not interrupt this hook if the period is shortened."""
+    needed_s, period_s = time.monotonic(), math.inf
+    while time.monotonic() < needed_s + UNAVAILABLE_S:
+        period_s = min(period_s, grace_period_s())
+        if time.monotonic() >= began_s + period_s - STOP_S:
+            return
         command = ["paramserver", "health", "--json", f"--without={node}"]
         check = subprocess.run(command, stdout=subprocess.PIPE, check=False)
         if check.returncode == 0:
@@ -55,5 +59,6 @@ def wait_while_needed(node, deadline_s):
         time.sleep(1)
 
 
-if (left_s := seconds_left() - STOP_S) > 0 and (number := own_number()):
-    wait_while_needed(number, time.monotonic() + left_s)
+start_s = time.monotonic()
+if grace_period_s() > STOP_S and (number := own_number()):
+    wait_while_needed(number, start_s)

@@ -22,7 +22,7 @@ spec:
     spec:
       enableServiceLinks: false
       # This limits how long the preStop hook may hold up a rollout.
-      terminationGracePeriodSeconds: 86400
+      terminationGracePeriodSeconds: {{ .Values.terminationGracePeriodSeconds | default 3600 | int }}
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
