@@ -30,7 +30,7 @@ ASK_TIMEOUT_S = 15.0
 """The time limit for one request to the leader of the metadata group."""
 START_TIMEOUT_S = 60.0
 """How long to wait for a new server to start, unless --timeout is given."""
-SILENT_TIMEOUT_S = 3.0
+SILENT_TIMEOUT_S = 15.0
 """How long a drain waits for a node that did not respond to the metadata group's leader, and may only be busy."""
 SERVERS = flags.SERVERS
 JSON = Flag("--json", "print the result as one JSON object, and progress to standard error")

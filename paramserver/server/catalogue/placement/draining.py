@@ -36,7 +36,8 @@ def plan(placement: Placement, survey: Survey, numbers: Sequence[NodeId], *, may
     With `may_start`, the command includes the planner's first moves. A draining metadata leader gives up its leadership
     at once, and a successor of 0.10.0 would finish only the recorded moves.
     """
-    survey = replace(survey, silent=())
+    # A busy node can miss the survey. It counts for the forecast if any peer still hears it.
+    surveyed, survey = survey, replace(survey, silent=(), up=survey.up.union(*survey.connected.values()))
     wished, marked = planning.with_drains(placement, numbers)
     ahead, layouts = rebalancing.forecast(wished, survey, drain_only=True)
     hosts, final = planning.hosts_of(wished, survey), layouts[-1]
@@ -65,7 +66,7 @@ def plan(placement: Placement, survey: Survey, numbers: Sequence[NodeId], *, may
         for group in changed
         if balance.crowding(final[group]) > balance.crowding(layouts[0][group])
     ]
-    repairs = healing.decide_drains(wished, survey).repairs if marked and may_start else ()
+    repairs = healing.decide_drains(wished, surveyed).repairs if marked and may_start else ()
     moves = tuple(move for one in repairs if one.plan.reshape is not None for move in one.plan.reshape.moves)
     is_empty = _are_empty(wished, survey, numbers)
     progress = RebalanceProgress(

@@ -245,6 +245,14 @@ def test_a_drain_is_recorded_although_a_group_has_lost_its_majority():
     assert draining.WaitingMove(4, 4, has_leader=False) in draining.waiting_moves(cluster.placement, survey)
 
 
+def test_a_node_that_only_misses_the_survey_does_not_get_a_drain_rejected():
+    cluster, admin = cluster_of(3, (4,))
+    cluster.down = {4}
+    placement, survey = asyncio.run(admin.observe())
+    command = draining.plan(placement, replace(survey, connected={1: frozenset({2, 3, 4})}), [3]).reshape
+    assert (len(command.nodes), command.moves) == (1, ())
+
+
 def test_the_next_leader_continues_a_drain():
     cluster, admin = cluster_of(3, (4,), groups=12)
     assert cluster.reshape(asyncio.run(admin.plan(DrainNode(3))).reshape).ok
