@@ -73,7 +73,7 @@ class EditsDuringBackup(ProgramLoad):
             patch.setattr(MachineCalls, "call", delayed(MachineCalls.call, group=2))
             backup.create(
                 client,
-                SimulatedAdmin(client, self.world.resolve()),
+                SimulatedAdmin(client, self.world.hosts()),
                 to,
                 timeout_s=30,
                 report=TracedProgress(self.world),

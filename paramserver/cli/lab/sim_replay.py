@@ -43,6 +43,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
         print(report.trace)
         print()
     print(case.describe())
+    if kind in campaign.SCRIPTED:
+        print(*report.plan, sep="\n")
     print(f"\nseed {seed}: {report.failure or 'fine'}")
     shown = {
         "seed": seed,

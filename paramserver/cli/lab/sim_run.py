@@ -43,6 +43,7 @@ KINDS = (
     "tables",
     "impaired",
     "unattended",
+    "stories",
 )
 
 
@@ -64,7 +65,8 @@ EPILOG = (
     "Of every sixteen seeds, two train a model, one runs the entire system, one also moves replicas, and one saves, "
     "loads and deletes the model. Eleven run clients of a ledger, a register and a counter, five of them during "
     "membership changes. With --kind impaired, a job trains beside one slow, full or disconnected server. With "
-    "--kind unattended, servers join, fail and are replaced, and the cluster's backups and rescues are restored."
+    "--kind unattended, servers join, fail and are replaced, and the cluster's backups and rescues are restored. "
+    "With --kind stories, two clusters share eight addresses, and suffer random accidents with names, clocks and disks."
     "\n\nexample:\n  paramserver sim run --seeds 0:200 --json\n"
 )
 FLAGS = (

@@ -216,7 +216,7 @@ class Caller:
     """A worker or node that makes calls.
 
     `later` runs a function in the calling process. `service(node)` returns the node's current handlers. `keep` is
-    called with every new connection.
+    called with every new connection. `find` returns the node at an address, or raises `Refusal`.
     """
 
     def __init__(
@@ -228,7 +228,9 @@ class Caller:
         later: Callable[[int, Callable[[], None]], None],
         service: Callable[[NodeId], Service | None],
         keep: Callable[[Line], None],
+        find: Callable[[str], NodeId] | None = None,
     ) -> None:
+        self.find = find or node_of
         self.cluster = cluster
         self.name = name
         self.random = source
@@ -284,10 +286,12 @@ class SimulatedNetwork:
 
     async def call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
         data, metadata = request.SerializeToString(), self.metadata()
-        return method.response.FromString(await self._caller.unary(node_of(address), method, data, timeout_s, metadata))
+        return method.response.FromString(
+            await self._caller.unary(self._caller.find(address), method, data, timeout_s, metadata)
+        )
 
     def push(self, address: str, method: PushMethod) -> SimulatedPushStream:
-        return SimulatedPushStream(Call(self._caller, node_of(address), method, None, self.metadata()))
+        return SimulatedPushStream(Call(self._caller, self._caller.find(address), method, None, self.metadata()))
 
     async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
         async for data in self._replies(address, READS[request.DESCRIPTOR.name], request, timeout_s):
@@ -300,7 +304,7 @@ class SimulatedNetwork:
     async def _replies(
         self, address: str, method: str, request: Any, timeout_s: float | None
     ) -> AsyncGenerator[bytes, None]:
-        call = Call(self._caller, node_of(address), method, timeout_s, self.metadata())
+        call = Call(self._caller, self._caller.find(address), method, timeout_s, self.metadata())
         call.send(request.SerializeToString())
         call.send(None)
         try:
@@ -310,7 +314,10 @@ class SimulatedNetwork:
             call.close()
 
     def reachable(self, address: str) -> bool:
-        return self._caller.cluster.nodes[node_of(address)].running
+        try:
+            return self._caller.cluster.nodes[self._caller.find(address)].running
+        except Refusal:
+            return False
 
     async def close(self) -> None:
         return None

@@ -40,6 +40,9 @@ from paramserver.consensus.simulation.shrink import Shrunk, shrink
 from paramserver.lab.simulation.impaired.load import run_impaired_case
 from paramserver.lab.simulation.impaired.scenario import draw_impaired_case
 from paramserver.lab.simulation.impaired.script import MUST_BE_REACHED
+from paramserver.lab.simulation.stories.events import draw_story_case
+from paramserver.lab.simulation.stories.run import STORY_STATES, run_story_case
+from paramserver.lab.simulation.stories.shrinking import shrink_story
 from paramserver.lab.simulation.unattended.run import UNATTENDED_STATES, run_unattended_case
 from paramserver.lab.simulation.unattended.scenario import draw_unattended_case
 from paramserver.model.spec import Mode
@@ -48,8 +51,8 @@ LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING = "ledger", "churn", "trainin
 LOCKS = "locks"
 ELASTIC, ROUNDS, RECIPE, COUNTING = "elastic", "rounds", "recipe", "counting"
 TABLES = "tables"
-IMPAIRED, UNATTENDED = "impaired", "unattended"
-SCRIPTED = {IMPAIRED: MUST_BE_REACHED, UNATTENDED: UNATTENDED_STATES}
+IMPAIRED, UNATTENDED, STORIES = "impaired", "unattended", "stories"
+SCRIPTED = {IMPAIRED: MUST_BE_REACHED, UNATTENDED: UNATTENDED_STATES, STORIES: STORY_STATES}
 """The kinds whose faults come from a script instead of a plan, and the states that their seeds must reach."""
 KINDS = (
     *(LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING, ELASTIC, ROUNDS, RECIPE, LOCKS, COUNTING, TABLES),
@@ -84,6 +87,7 @@ def draw_case(seed: int, *, kind: str = "", nodes: int | None = None, protocol: 
         TABLES: tables.draw_tables_case,
         IMPAIRED: draw_impaired_case,
         UNATTENDED: draw_unattended_case,
+        STORIES: draw_story_case,
     }
     case = draw[kind_of(seed, kind)](seed, nodes=nodes)
     if protocol != PAXOS:
@@ -107,6 +111,7 @@ def run_case(case: Case, *, kind: str = "") -> Report:
         TABLES: tables.run_tables_case,
         IMPAIRED: run_impaired_case,
         UNATTENDED: run_unattended_case,
+        STORIES: run_story_case,
     }
     return run[kind_of(case.seed, kind)](case)
 
@@ -132,10 +137,13 @@ def run_one(seed: int, *, kind: str = "", nodes: int | None = None, protocol: st
 
 def shrink_one(seed: int, report: Report, *, kind: str = "", nodes: int | None = None, protocol: str = RAFT) -> Shrunk:
     """Return the smallest case found that fails in the same way as `report`."""
-    if kind in SCRIPTED:  # Such a seed has no plan to shrink.
-        return Shrunk(draw_case(seed, kind=kind, nodes=nodes, protocol=protocol), report, runs=0)
+    case = draw_case(seed, kind=kind, nodes=nodes, protocol=protocol)
     with quiet():
-        return shrink(draw_case(seed, kind=kind, nodes=nodes, protocol=protocol), report, partial(run_case, kind=kind))
+        if kind == STORIES:
+            return shrink_story(case, report)
+        if kind in SCRIPTED:  # Such a seed has no plan to shrink.
+            return Shrunk(case, report, runs=0)
+        return shrink(case, report, partial(run_case, kind=kind))
 
 
 @dataclass(slots=True)

@@ -13,10 +13,10 @@ from paramserver.admin import status
 from paramserver.admin.requests import Admin
 from paramserver.consensus.core.interface import GroupId
 from paramserver.consensus.simulation.schedule import Scheduler, stream
-from paramserver.lab.simulation.calls import Call, Caller, SimulatedNetwork, SimulatedPushStream, node_of
+from paramserver.lab.simulation.calls import Call, Caller, SimulatedNetwork, SimulatedPushStream
 from paramserver.lab.simulation.unattended.loop import threadless_loop
+from paramserver.lab.simulation.unattended.pool import Pool
 from paramserver.lab.simulation.unattended.programs import VirtualTime, current_program
-from paramserver.lab.simulation.unattended.world import World
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import PushFrame
 from paramserver.wire.methods import Method
@@ -93,18 +93,21 @@ class _Network(SimulatedNetwork):
     muted_group: GroupId | None = None
 
     def push(self, address: str, method: PushMethod) -> SimulatedPushStream:
-        return _PushStream(Call(self._caller, node_of(address), method, None, self.metadata()), self)
+        return _PushStream(Call(self._caller, self._caller.find(address), method, None, self.metadata()), self)
 
 
 class SimulatedClient(Client):
     """A client whose random session id depends only on its name."""
 
-    def __init__(self, world: World, name: str, servers: Sequence[str]) -> None:
+    def __init__(self, world: Pool, name: str, servers: Sequence[str]) -> None:
+        self.world = world
         self.clock = VirtualTime(world.scheduler)
         self._thread = _Thread(world.scheduler)
         self._random = stream(world.seed, name)
         source = stream(world.seed, f"calls of {name} at {world.scheduler.now_us}")
-        self.caller = Caller(world, name, source, later=self._thread.later, service=world.service, keep=world.line)
+        self.caller = Caller(
+            world, name, source, later=self._thread.later, service=world.service, keep=world.line, find=world.machine_at
+        )
         self._simulated_network = _Network(self.caller)
         super().__init__(
             servers,
@@ -118,6 +121,11 @@ class SimulatedClient(Client):
 
     def connect(self, session_file: Path | None = None) -> None:
         self._calls.result(self._start_open(session_file))
+
+    @property
+    def founding(self) -> bytes:
+        """The random id of the cluster that the client has chosen."""
+        return self._cluster.founding
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         return self._thread.submit(work).result()
@@ -155,7 +163,7 @@ class SimulatedAdmin(Admin):
         )
 
     def hosts(self) -> list[str]:
-        return list(self.servers)
+        return self._through.world.resolve(self.servers)
 
     def statuses(self, servers: Sequence[str], model: int) -> list[status.Answer]:
         """All servers must run."""
@@ -167,14 +175,15 @@ class SimulatedAdmin(Admin):
 
     def _call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
         metadata = () if self._cluster is None else self._cluster.metadata()
-        call = self._through.caller.unary(node_of(address), method, request.SerializeToString(), timeout_s, metadata)
+        caller = self._through.caller
+        call = caller.unary(caller.find(address), method, request.SerializeToString(), timeout_s, metadata)
         return method.response.FromString(self._through.run(call))
 
 
 class TracedProgress:
     """A `BackupProgress` that writes to the simulation's trace."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: Pool) -> None:
         self._trace = world.trace
 
     def line(self, text: str) -> None:

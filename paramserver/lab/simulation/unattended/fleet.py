@@ -83,7 +83,7 @@ class Fleet:
     def request(self, **kind: pb.AddNode | pb.DrainNode | pb.MoveReplica | pb.TransferTo) -> None:
         """Send an operator's request. Raises `RequestRejected`."""
         self._operators += 1
-        addresses = self.world.resolve()
+        addresses = self.world.hosts()
         client = SimulatedClient(self.world, f"operator {self._operators}", addresses)
         try:
             SimulatedAdmin(client, addresses).change(pb.ReshapeRequest(**kind))

@@ -51,7 +51,7 @@ class ProgramLoad:
 
     def connect(self, name: str, servers: Sequence[str] = (), session_file: Path | None = None) -> SimulatedClient:
         """Connect a client to `servers`, or else to the hosts of the cluster's DNS name."""
-        self._clients.append(client := SimulatedClient(self.world, name, servers or self.world.resolve()))
+        self._clients.append(client := SimulatedClient(self.world, name, servers or self.world.hosts()))
         client.connect(session_file)
         return client
 
@@ -67,7 +67,8 @@ class ProgramLoad:
             except Exception as error:
                 failure = f"{type(error).__name__}: {error}"
                 world.trace.add("failure", "".join(traceback.format_exception(error)))
-            report = self._report(failure)
+            acknowledged, checked = self.acknowledged(), self.operations_checked()
+            report = world.report(failure, terms=world.terms, acknowledged=acknowledged, operations_checked=checked)
             self._close()
         return report
 
@@ -84,24 +85,6 @@ class ProgramLoad:
             while scheduler.step(until_us):
                 pass
             self.watch()
-
-    def _report(self, failure: str) -> Report:
-        world = self.world
-        return Report(
-            seed=world.seed,
-            failure=failure,
-            trace_hash=world.trace.hash(),
-            trace=world.trace.text() if failure or self._case.options.keep_trace else "",
-            plan=(),
-            events=world.scheduler.events,
-            simulated_ms=world.scheduler.now_us // MS,
-            healed_ms=0,
-            terms=world.terms,
-            acknowledged=self.acknowledged(),
-            operations_checked=self.operations_checked(),
-            faults=dict(world.faults),
-            counts=dict(+world.counts),
-        )
 
     def _close(self) -> None:
         for program in self._programs:

@@ -31,7 +31,10 @@ class Surroundings(Environment, Protocol):
     trace: Trace
     lines: Lines
 
-    def started(self, process: Process) -> None: ...
+    def unix_time_s(self) -> float: ...
+    def started(self, machine: Machine, process: Process) -> None: ...
+    def exits(self, machine: Machine, error: Exception) -> None: ...
+    def sets_aside(self, machine: Machine) -> None: ...
 
 
 class Machine(SimulatedHost):
@@ -48,6 +51,7 @@ class Machine(SimulatedHost):
         self.process: Process | None = None
         self.has_vanished = False
         """Whether the machine is down and responds to nothing, not even with a refusal."""
+        self.clock_offset_s = 0.0
         self.stopped_us = 0
         self.last_words = ""
         """Why the server exited on its own, if it has."""
@@ -59,6 +63,9 @@ class Machine(SimulatedHost):
     @property
     def handles(self) -> dict[GroupId, GroupHandle]:
         return {} if self.server is None else dict(self.server.runtime.groups)
+
+    def unix_time_s(self) -> float:
+        return self._world.unix_time_s() + self.clock_offset_s
 
     def want_snapshots(self) -> None:
         for handle in self.handles.values():
@@ -78,7 +85,7 @@ class Machine(SimulatedHost):
         except StorageError as error:
             self._exit(error)
             return
-        self._world.started(process)
+        self._world.started(self, process)
         with process.loop.running():
             self._main = process.loop.create_task(self._supervise(process), name="main")
         if isinstance(process, Server):
@@ -88,9 +95,9 @@ class Machine(SimulatedHost):
         config = self.config
         if config.join_cluster:
             if not has_number and lobby.needs_number(config, self.filesystem):
-                return Applicant(self._world, self, config)
+                return Applicant(self._world, self, config, self.unix_time_s)
             config = lobby.numbered(config, self.filesystem)
-        return Server(self._world, self, config, features=self.features, memory=self.memory)
+        return Server(self._world, self, config, self.unix_time_s, features=self.features, memory=self.memory)
 
     async def _supervise(self, process: Process) -> None:
         """Handle the end of the process in an event of its own, after the loop's current callbacks."""
@@ -107,13 +114,15 @@ class Machine(SimulatedHost):
             return
         if error is not None and not isinstance(error, Excluded):
             raise Violated(f"the server on machine {self.node} failed: {error!r}") from error
+        if isinstance(error, Excluded):
+            self._world.sets_aside(self)
         self.kill("it starts again")
         if isinstance(error, Excluded) and isinstance(process, Server):
-            self._world.counts["directories set aside"] += 1
             process.disk.set_aside(process.config, error, process.random_bytes)
-        self._scheduler.after(0, lambda: self.start(has_number=isinstance(process, Applicant)))
+        self.start(has_number=isinstance(process, Applicant))
 
     def _exit(self, error: Exception) -> None:
+        self._world.exits(self, error)
         self.kill(f"it exits: {error}")
         self.last_words = str(error)
 

@@ -55,8 +55,8 @@ class Environment(Hosts, Protocol):
     def transport(self, machine: NodeId) -> HandshakingTransport | None: ...
     def is_silent(self, machine: NodeId) -> bool: ...
     def line(self, line: Line) -> None: ...
-    def resolve(self, names: Sequence[str]) -> list[str]: ...
-    def unix_time_s(self) -> float: ...
+    def resolve(self, addresses: Sequence[str]) -> list[str]: ...
+    def machine_at(self, address: str) -> NodeId: ...
     def leading(self, server: Server, group: GroupId, term: int) -> None: ...
     def alarm(self, line: str) -> None: ...
 
@@ -86,7 +86,9 @@ class Process:
         self.loop = threadless_loop(later, lambda: world.scheduler.now_us)
         self.random_bytes = stream(world.seed, f"bytes of machine {host.node}.{life}").randbytes
         source = stream(world.seed, f"calls of machine {host.node}.{life}")
-        self._caller = Caller(world, f"n{host.node}", source, later=later, service=world.service, keep=world.line)
+        self._caller = Caller(
+            world, f"n{host.node}", source, later=later, service=world.service, keep=world.line, find=world.machine_at
+        )
         self._surroundings = Surroundings(expand=world.resolve)
 
     def _unary(self, named: Callable[[], Metadata] = tuple) -> MachineCalls:
@@ -99,7 +101,7 @@ class Process:
 class Applicant(Process):
     """A server with `--join-cluster` that has no number yet."""
 
-    def __init__(self, world: Environment, host: SimulatedHost, config: NodeConfig) -> None:
+    def __init__(self, world: Environment, host: SimulatedHost, config: NodeConfig, now_s: Callable[[], float]) -> None:
         super().__init__(world, host)
         host.filesystem.mkdir(config.data_dir)
         self._lobby = lobby.Lobby(config, host.filesystem, self._unary(), self._surroundings, self.random_bytes)
@@ -114,10 +116,18 @@ class Server(Process):
     """A server with a number. `features` is its announcement, and `memory` the bytes that it may use, or 0."""
 
     def __init__(
-        self, world: Environment, host: SimulatedHost, config: NodeConfig, *, features: dict[str, bytes], memory: int
+        self,
+        world: Environment,
+        host: SimulatedHost,
+        config: NodeConfig,
+        now_s: Callable[[], float],
+        *,
+        features: dict[str, bytes],
+        memory: int,
     ) -> None:
         super().__init__(world, host)
         self.config = config
+        self._now_s = now_s
         self.is_ready = False
         self.disk = disk = Disk.open(config, host.filesystem, take_lock=_NoLock, random_bytes=self.random_bytes)
         identity, incarnation, unary = disk.identity, disk.recovery.incarnation, self._unary(disk.named)
@@ -146,7 +156,7 @@ class Server(Process):
             unary,
             features=features,
             surroundings=self._surroundings,
-            now_s=world.unix_time_s,
+            now_s=now_s,
             random_bytes=self.random_bytes,
         )
         counters = Counters()
@@ -217,7 +227,7 @@ class Server(Process):
                 runtime=runtime,
                 threads=threads,
                 now_ms=lambda: world.scheduler.now_us // MS,
-                wall=ClusterClock(local=world.unix_time_s),
+                wall=ClusterClock(local=self._now_s),
             ),
             storage=self._member.storage(),
             network=self._member.network(),

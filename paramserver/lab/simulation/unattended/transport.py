@@ -60,7 +60,7 @@ class MachineCalls(UnaryClient):
         patient: bool = False,
         any_cluster: bool = False,
     ) -> Answer:
-        callee, hosts = node_of(address), self._caller.cluster
+        callee, hosts = self._caller.find(address), self._caller.cluster
         # TCP needs both directions.
         is_cut = not (hosts.network.passes(self._machine, callee) and hosts.network.passes(callee, self._machine))
         if is_cut or self._is_silent(callee):

@@ -87,7 +87,7 @@ class Verification(ProgramLoad):
     def _restore_and_train(self, client: SimulatedClient, made: Backup) -> None:
         history, manifest, checkpoint, counts = self._history, made.manifest, made.checkpoint, self.world.counts
         backup_folder.check(made.path, manifest, lambda _done, _total: None)
-        admin, report = SimulatedAdmin(client, self.world.resolve()), TracedProgress(self.world)
+        admin, report = SimulatedAdmin(client, self.world.hosts()), TracedProgress(self.world)
         backup.restore(client, admin, made.path, manifest, timeout_s=BACKUP_TIMEOUT_S, report=report)
         if made.source == MIXED:
             history.resume_mixed(client, checkpoint)

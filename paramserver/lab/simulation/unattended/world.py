@@ -2,25 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
-import logging
-from collections import Counter
-from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId, Role
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.errors import Violated
-from paramserver.consensus.simulation.network import Network
-from paramserver.consensus.simulation.schedule import Scheduler, stream
-from paramserver.consensus.simulation.trace import Trace
-from paramserver.lab.simulation.calls import Service, address_of
-from paramserver.lab.simulation.line import Line, Lines
+from paramserver.lab.simulation.calls import address_of
 from paramserver.lab.simulation.unattended.machines import Machine
-from paramserver.lab.simulation.unattended.programs import SECOND_US
+from paramserver.lab.simulation.unattended.pool import Pool
 from paramserver.lab.simulation.unattended.scenario import HEAL_AFTER_S, LEASE_MS, SEGMENT_BYTES, Place
 from paramserver.lab.simulation.unattended.server import Process, Server
-from paramserver.lab.simulation.unattended.transport import HandshakingTransport
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.models.footprint import PROCESS_BYTES
 from paramserver.server.catalogue.placement.records import Placement
@@ -28,26 +19,14 @@ from paramserver.server.config import NodeConfig
 
 DATA_DIRECTORY = "/data"
 DNS_NAME = "cluster:7000"
-START_OF_TIME_S = 1_800_000_000
 
 
-class World:
+class World(Pool):
     """The first `founders` machines found the cluster. Any later cluster on this network is an *impostor*."""
 
     def __init__(self, case: Case, founders: int) -> None:
-        self.seed = case.seed
-        self.scheduler = Scheduler()
-        self.trace = Trace(self.scheduler)
-        self.network = Network(self.scheduler, stream(case.seed, "network"), case.profile, self.trace, None)
-        self.counts: Counter[str] = Counter()
-        self.faults: Counter[str] = Counter()
-        self.lines = Lines()
-        self.nodes: dict[NodeId, Machine] = {}
-        self.runtime_options = case.options.runtime
-        self.groups = range(case.groups + 1)
+        super().__init__(case)
         self.founders = range(1, founders + 1)
-        self.skipped_s = 0.0
-        """How far the wall clocks have been set forward."""
         self._flags = NodeConfig(
             data_dir=DATA_DIRECTORY,
             groups=case.groups,
@@ -56,8 +35,6 @@ class World:
             lease_ms=LEASE_MS,
             segment_bytes=SEGMENT_BYTES,
         )
-        self._processes: list[Process] = []
-        """Every process so far. The references keep the garbage collector from finalizing interrupted tasks."""
         self._first_directories: dict[NodeId, bytes] = {}
         self._leaders: dict[tuple[GroupId, int], NodeId] = {}
 
@@ -74,35 +51,15 @@ class World:
         self.network.join(machine)
         return machine
 
-    def close(self) -> None:
-        for process in self._processes:
-            process.loop.close()
+    def records(self, name: str) -> list[str]:
+        return self.hosts() if name == DNS_NAME else []
 
-    # --- `machines.Surroundings`
-
-    def service(self, machine: NodeId) -> Service | None:
-        process = self.nodes[machine].process
-        return None if process is None else process.service
-
-    def transport(self, machine: NodeId) -> HandshakingTransport | None:
-        server = self.nodes[machine].server
-        return None if server is None else server.transport
-
-    def is_silent(self, machine: NodeId) -> bool:
-        return self.nodes[machine].has_vanished
-
-    def line(self, line: Line) -> None:
-        self.lines.add(line)
-
-    def resolve(self, _names: Sequence[str] = ()) -> list[str]:
+    def hosts(self) -> list[str]:
         """Return the hosts of `DNS_NAME`, which are the machines that run."""
         return [address_of(number) for number, machine in self.nodes.items() if machine.running]
 
-    def unix_time_s(self) -> float:
-        return START_OF_TIME_S + self.skipped_s + self.scheduler.now_us / SECOND_US
-
-    def started(self, process: Process) -> None:
-        self._processes.append(process)
+    def started(self, machine: Machine, process: Process) -> None:
+        super().started(machine, process)
         if isinstance(process, Server) and not process.disk.identity.joined:
             self._first_directories.setdefault(process.config.node, process.disk.identity.uuid)
 
@@ -110,9 +67,6 @@ class World:
         node = server.config.node
         if not self.is_impostor(server) and self._leaders.setdefault((group, term), node) != node:
             raise Violated(f"group {group} has two leaders in term {term}")
-
-    def alarm(self, line: str) -> None:
-        raise Violated(f"alarm: {line}")
 
     # --- what is really so
 
@@ -154,33 +108,3 @@ class World:
         """Return the records of the metadata group's leader, once it has applied them."""
         leader = self.leader(CATALOGUE_GROUP)
         return leader.parts.catalogue.placement if leader and leader.parts.catalogue_leader.leads else None
-
-    @contextlib.contextmanager
-    def tracing_logs(self) -> Iterator[None]:
-        """Write the warnings of servers and clients to the trace. A logged exception fails the run."""
-        logger, handler = logging.getLogger("paramserver"), _ToTrace(self)
-        level, propagates = logger.level, logger.propagate
-        logger.setLevel(logging.WARNING)
-        logger.propagate = False
-        logger.addHandler(handler)
-        try:
-            yield
-        finally:
-            logger.removeHandler(handler)
-            logger.setLevel(level)
-            logger.propagate = propagates
-
-
-class _ToTrace(logging.Handler):
-    def __init__(self, world: World) -> None:
-        super().__init__()
-        self._world = world
-
-    def emit(self, record: logging.LogRecord) -> None:
-        self._world.trace.add("log", record.getMessage())
-        if record.exc_info and (error := record.exc_info[1]) is not None:
-
-            def fail() -> None:
-                raise Violated(f"{record.getMessage()}: {error!r}") from error
-
-            self._world.scheduler.after(0, fail)

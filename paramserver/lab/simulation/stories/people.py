@@ -1,0 +1,214 @@
+"""Runs the commands and the workers of a story, each as a program beside the later events."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+import paramserver
+from paramserver.admin import founding
+from paramserver.admin.requests import AdminError
+from paramserver.consensus.core.interface import NodeId
+from paramserver.consensus.simulation.errors import Violated
+from paramserver.lab.simulation.stories.accidents import Scene
+from paramserver.lab.simulation.stories.stage import Site, Stage
+from paramserver.lab.simulation.unattended.clients import SimulatedAdmin, SimulatedClient
+from paramserver.lab.simulation.unattended.machines import Machine
+from paramserver.lab.simulation.unattended.programs import Program, sleep
+from paramserver.lab.simulation.unattended.server import Server
+from paramserver.server.catalogue.state import NodeState
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.worker.errors import ParameterServerError
+
+TIMEOUT_S = 3.0
+INIT_TIMEOUT_S = 6.0
+RANKS, BLOCK_ELEMENTS = 32, 1024
+NOTICES_S = (0.1, 0.5, 1.5, 3.5, 3.5)
+
+
+class People:
+    """`root` is a real directory for the workers' session files."""
+
+    def __init__(self, stage: Stage, root: Path) -> None:
+        self._stage, self._truth, self._root = stage, stage.truth, root
+        self.programs: list[Program] = []
+        self._clients: list[SimulatedClient] = []
+        self._sessions: dict[Site, bytes] = {}
+        """The cluster of each site's session file."""
+        self._with_session: set[Site] = set()
+        self._visits = 0
+        self.checked = 0
+
+    def close(self) -> None:
+        for program in self.programs:
+            program.stop()
+        for client in self._clients:
+            client.kill()
+
+    def begin(self, name: str, work: Callable[[], object]) -> None:
+        def run() -> None:
+            work()
+
+        self.programs.append(Program(self._stage.scheduler, name, run))
+
+    @contextlib.contextmanager
+    def _client(self, site: Site) -> Iterator[SimulatedClient]:
+        self._clients.append(client := SimulatedClient(self._stage, f"client {len(self._clients)}", [site.address]))
+        client.timeout = TIMEOUT_S
+        yield client
+        client.kill()
+
+    # --- commands
+
+    def init(self, scene: Scene) -> None:
+        if not self._stage.has_members(scene.site):
+            self._stage.tell(f"{scene.site.name}: cluster init")
+            self.begin("cluster init", partial(self.found, scene.site))
+
+    def found(self, site: Site, timeout_s: float = INIT_TIMEOUT_S) -> str:
+        """Run `cluster init`, and return its error."""
+        with self._client(site) as client:
+            admin = SimulatedAdmin(client, [site.address])
+            admin.timeout_s = timeout_s
+            try:
+                made = founding.found(admin)
+            except AdminError as error:
+                return error.cause
+        self._truth.watch()
+        self._stage.counts["clusters founded by init"] += bool(made.members)
+        if not all((made.cluster, group) in self._stage.led for group in self._stage.groups):
+            raise Violated("no false pass: cluster init succeeded, although a group has never had a leader")
+        return ""
+
+    def _ask(
+        self, site: Site, what: str, servers: list[Server], request: Callable[[NodeId], pb.ReshapeRequest]
+    ) -> None:
+        """Send a request about each server at once."""
+
+        def send(node: NodeId) -> None:
+            with self._client(site) as client, contextlib.suppress(AdminError):
+                admin = SimulatedAdmin(client, [site.address])
+                admin.timeout_s = TIMEOUT_S
+                admin.change(request(node))
+                self._stage.counts[f"accepted: {what}"] += 1
+
+        for server in servers:
+            self._stage.tell(f"{site.name}: {what} of node {server.config.node}")
+            self.begin(what, partial(send, server.config.node))
+
+    def drain(self, scene: Scene, machines: list[Machine] | None = None) -> None:
+        servers = _servers(scene.victims() if machines is None else machines)
+        self._ask(scene.site, "drain", servers, lambda node: pb.ReshapeRequest(drain=pb.DrainNode(node=node)))
+
+    def leave(self, scene: Scene) -> None:
+        """Drain machines at once, and take them away with their volumes when their notice ends."""
+        machines, notice_s = scene.victims(), scene.random.choice(NOTICES_S)
+        lives = [machine.life for machine in machines]
+        self.drain(scene, machines)
+
+        def take_away() -> None:
+            sleep(notice_s)
+            for machine, life in zip(machines, lives, strict=True):
+                if machine.life == life:
+                    self._truth.lose(self._stage.stop(machine))
+
+        self.begin("notice", take_away)
+
+    def maintenance(self, scene: Scene) -> None:
+        def request(node: NodeId) -> pb.ReshapeRequest:
+            return pb.ReshapeRequest(drain=pb.DrainNode(node=node, leaders_only=True))
+
+        self._ask(scene.site, "maintenance", _servers(scene.victims()[:1]), request)
+
+    def undo(self, scene: Scene) -> None:
+        def request(node: NodeId) -> pb.ReshapeRequest:
+            return pb.ReshapeRequest(drain=pb.DrainNode(node=node, undo=True))
+
+        servers = [server for server in _servers(self._stage.running(scene.site)) if not _is_active(server)]
+        self._ask(scene.site, "undo", scene.some(servers), request)
+
+    def remove(self, scene: Scene) -> None:
+        def request(node: NodeId) -> pb.ReshapeRequest:
+            return pb.ReshapeRequest(remove=pb.RemoveNode(node=node))
+
+        self._ask(scene.site, "removal", _servers(scene.victims()), request)
+
+    # --- workers
+
+    def work(self, scene: Scene) -> None:
+        self.begin("worker", partial(self.visit, scene.site, scene.random))
+
+    def visit(self, site: Site, source: random.Random | None = None) -> str:
+        """Start a worker, which checks the ledger and adds one to it. Return its error."""
+        has_session = source is not None and source.random() < 0.4 and site not in self._with_session
+        self._stage.tell(f"{site.name}: a worker starts" + " with its session file" * has_session)
+        self._with_session |= {site} if has_session else set()
+        with self._client(site) as client:
+            try:
+                self._count(client, self._connect(site, client, has_session=has_session))
+                problem = ""
+            except ParameterServerError as error:
+                problem = str(error)
+        self._with_session -= {site} if has_session else set()
+        return problem
+
+    def _connect(self, site: Site, client: SimulatedClient, *, has_session: bool) -> bytes:
+        """Connect, check that the worker had a reason to choose its cluster, and return that cluster."""
+        before = self._reached_by(site)
+        client.connect(self._root / f"{site.name}.session" if has_session else None)
+        key, steady = client.founding, before.items() & self._reached_by(site).items()
+        self._truth.watch()
+        if not key or key not in self._truth.clusters:
+            raise ParameterServerError("the cluster has no id yet")
+        if has_session and site in self._sessions:
+            if key != self._sessions[site]:
+                raise Violated("no confusion: a worker with a session file has reached another cluster")
+            return key
+        if has_session:
+            self._sessions[site] = key
+        own = sum(cluster == key for _, cluster in steady)
+        if own < len(steady) and 2 * own <= len(site.hosts):
+            raise Violated("no confusion: a worker's name leads to two clusters, and it got no error")
+        return key
+
+    def _reached_by(self, site: Site) -> dict[Server, bytes]:
+        """Return the cluster of each server that responds under the site's name."""
+        servers = _servers([machine for machine in site.hosts if site.resolves and not machine.paused])
+        identities = {server: server.disk.identity for server in servers}
+        return {server: one.founding for server, one in identities.items() if one.activated and one.founding}
+
+    def _count(self, client: SimulatedClient, key: bytes) -> None:
+        cluster, size = self._truth.clusters[key], BLOCK_ELEMENTS * (len(self._stage.groups) - 1)
+        initial, least = {"pushes": np.zeros(size, np.float32)}, cluster.acknowledged
+        self._visits += 1
+        ledger = client.model(
+            "ledger",
+            initial,
+            optimizer=paramserver.sgd(1.0),
+            mode=paramserver.asp(),
+            ranks=RANKS,
+            rank=self._visits % RANKS,
+            initial=initial,
+            block_bytes=4 * BLOCK_ELEMENTS,
+        )
+        cluster.attempted += 1
+        pushes = ledger.push_pull({"pushes": -np.ones(size, np.float32)}).result()["pushes"]
+        self._truth.watch()
+        if not least < pushes.min() <= pushes.max() <= cluster.attempted:
+            raise Violated(f"no loss: the ledger shows {pushes.min():g} pushes after {least + 1} were acknowledged")
+        cluster.acknowledged += 1
+        self.checked += 1
+
+
+def _servers(machines: list[Machine]) -> list[Server]:
+    return [machine.server for machine in machines if machine.server is not None]
+
+
+def _is_active(server: Server) -> bool:
+    record = server.parts.groups.nodes.get(server.config.node)
+    return record is None or record.state is NodeState.ACTIVE
