@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from functools import cache
 from typing import Protocol
 
 from paramserver.consensus.core.interface import GroupId, NodeId
@@ -25,6 +26,7 @@ from paramserver.server.membership.set_aside import Excluded
 from paramserver.server.start_errors import CannotStart
 
 DISK = DiskLimits(volume_bytes=1 << 40, quota_bytes=1 << 40)
+_known_answers = cache(known_answers)
 
 
 class Surroundings(Environment, Protocol):
@@ -47,7 +49,7 @@ class Machine(SimulatedHost):
         self._world = world
         self.config = config
         self.memory = memory
-        self.features = announcement(known_answers())
+        self.features = announcement(_known_answers())
         self.process: Process | None = None
         self.has_vanished = False
         """Whether the machine is down and responds to nothing, not even with a refusal."""
