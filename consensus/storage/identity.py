@@ -39,6 +39,7 @@ directories.
 """
 UUID_BYTES = 16
 FILE_BYTES_MAX = 1 << 20
+RUNS_MAX = 256
 _FILE = "identity"
 Of = ParamSpec("Of")
 RESTORE = "restore the file, or move the directory aside, restart this node and replace it (paramserver node replace)"
@@ -93,6 +94,9 @@ class NodeIdentity:
         founding: bytes = b"",
         founded_ms: int = 0,
         admitted_at: int = 0,
+        runs: Mapping[int, bytes] | None = None,
+        outdated: str = "",
+        name: str = "",
     ) -> None:
         self._filesystem = filesystem
         self._directory = directory
@@ -106,6 +110,12 @@ class NodeIdentity:
         """The Unix time at which `founding` was drawn."""
         self.admitted_at = admitted_at
         """The version of the cluster's node list that admitted this directory, or 0 for an initial node."""
+        self.runs = dict(runs or {})
+        """The random `life` of this directory's latest starts, by incarnation. A copy gets other ones."""
+        self.outdated = outdated
+        """Why this directory must never take part again, or empty."""
+        self.name = name
+        """The cluster's name, or empty if it has none."""
         self._peers = dict(peers)
         self._activated = activated
         self._joined = joined
@@ -243,6 +253,30 @@ class NodeIdentity:
             self.founding, self.founded_ms = founding, founded_ms
             self._save()
 
+    @_alone
+    def record_run(self, incarnation: int, life: bytes) -> None:
+        self.runs = dict(sorted({**self.runs, incarnation: life}.items())[-RUNS_MAX:])
+        self._save()
+
+    @_alone
+    def retire(self, cause: str) -> None:
+        """Record that a peer has recognized this directory as outdated."""
+        if not self.outdated:
+            self.outdated = cause
+            self._save()
+
+    @_alone
+    def use_name(self, name: str) -> None:
+        """Store the cluster's name, unless it is empty. Raises `IdentityMismatch` if another one is stored."""
+        if name and self.name not in ("", name):
+            raise IdentityMismatch(
+                f"data directory {self._directory!r} belongs to the cluster {self.name!r}, not to {name!r}; start this "
+                f"server with its own directory, or with --cluster-name {self.name}"
+            )
+        if name and not self.name:
+            self.name = name
+            self._save()
+
     def succeed(self, uuid: bytes, founding: bytes, founded_ms: int) -> NodeIdentity:
         """Atomically replace this identity with that of an empty directory which waits to be admitted."""
         successor = NodeIdentity(
@@ -258,6 +292,7 @@ class NodeIdentity:
             protocol=self.protocol,
             founding=founding,
             founded_ms=founded_ms,
+            name=self.name,
         )
         successor.save()
         return successor
@@ -315,8 +350,9 @@ class NodeIdentity:
         }
         if self.founding:
             content |= {"founding": self.founding.hex(), "founded_ms": self.founded_ms}
-        if self.admitted_at:
-            content["admitted_at"] = self.admitted_at
+        runs = {str(incarnation): life.hex() for incarnation, life in self.runs.items()}
+        optional = {"admitted_at": self.admitted_at, "runs": runs, "outdated": self.outdated, "name": self.name}
+        content |= {key: value for key, value in optional.items() if value}
         if self.protocol != RAFT:
             content |= {"format": PROTOCOL_FORMAT_VERSION, "protocol": self.protocol}
         line = json.dumps(content, sort_keys=True).encode() + b"\n"
@@ -412,6 +448,9 @@ def _loaded(
         founding=bytes.fromhex(content.get("founding", "")),
         founded_ms=int(content.get("founded_ms", 0)),
         admitted_at=int(content.get("admitted_at", 0)),
+        runs={int(incarnation): bytes.fromhex(life) for incarnation, life in content.get("runs", {}).items()},
+        outdated=content.get("outdated", ""),
+        name=content.get("name", ""),
         lives={
             int(peer): (int(number), bytes.fromhex(life)) for peer, (number, life) in content.get("lives", {}).items()
         },

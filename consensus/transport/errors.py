@@ -16,17 +16,3 @@ class IntroductionRefused(TransportError):
 
     Retrying does not help. The message tells the operator the cause and the fix.
     """
-
-
-class FolderReplaced(IntroductionRefused):
-    """The other members have a different data directory on record for this node ID.
-
-    This node's directory was wiped or replaced.
-    """
-
-
-class FolderOutdated(IntroductionRefused):
-    """A member has seen a later state of this data directory, so acknowledged entries are missing.
-
-    The directory was replaced by an older copy, or the newest part of its log was lost.
-    """

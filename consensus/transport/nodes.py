@@ -48,13 +48,14 @@ class NodeTransport:
         open_channel: OpenChannel,
         options: TransportOptions | None = None,
         known_answers: Mapping[str, bytes] = MappingProxyType({}),
+        life: bytes = b"",
         durability: str = "",
         dial: Mapping[str, str] | None = None,
         peer_listen: str = "",
         security: Security | None = None,
         post: Post | None = None,
     ) -> None:
-        """Create the transport. See `Introductions` for `known_answers` and `durability`.
+        """Create the transport. See `Introductions` for `known_answers`, `life` and `durability`.
 
         Args:
             dial: Maps a peer's address to the address that this node dials instead, such as a proxy or tunnel.
@@ -79,9 +80,10 @@ class NodeTransport:
             incarnation=incarnation,
             members=addresses,
             known_answers=known_answers,
-            life=os.urandom(LIFE_BYTES),
+            life=life or os.urandom(LIFE_BYTES),
             durability=durability,
         )
+        self.introductions.life_of_connected = self._life_of_connected
         self._receiver: Receiver | None = None
         self._node = folder.node
         self._peer_listen = peer_listen or f"{addresses[folder.node].rpartition(':')[0]}:0"
@@ -136,10 +138,11 @@ class NodeTransport:
         self.introductions.peer_port = self._listener.listen(self._peer_listen)
 
     def start(self) -> None:
-        """Connect to the peers, and reconnect whenever a connection breaks."""
-        self._started = True
-        for link in self._links.values():
-            link.start()
+        """Connect to the peers, and reconnect whenever a connection breaks. A second call does nothing."""
+        if not self._started:
+            self._started = True
+            for link in self._links.values():
+                link.start()
 
     async def close(self) -> None:
         self._listener.close()
@@ -163,8 +166,7 @@ class NodeTransport:
         if link is not None and link.address == address and known == uuid:
             return
         await self.introductions.admit(node, address, uuid)
-        if link is not None and known == uuid and link.up and link.at == address:
-            link.address = address  # The node has moved and is already connected at its new address.
+        if link is not None and known == uuid and link.up and link.keeps_connection(address):
             return
         if link is not None and link.address == address and known is None:
             return  # The existing link will perform the handshake.
@@ -202,6 +204,10 @@ class NodeTransport:
             await link.close()
 
     # --- which peers are connected ----------------------------------------------------------------------------------
+
+    async def _life_of_connected(self, node: NodeId) -> bytes | None:
+        link = self._links.get(node)
+        return await link.ask_life() if link is not None and link.up else b""
 
     def _link_changed(self, node: NodeId) -> Callable[[bool], None]:
         return lambda _: self._update_connected(node)

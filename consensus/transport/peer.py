@@ -99,6 +99,21 @@ class PeerLink:
         told = self._introductions.addresses.get(self.node, "")
         return told if told and self._as_told else self.address
 
+    def keeps_connection(self, address: str) -> bool:
+        """Adopt a new `address` if the link is already there, or at the address that the peer itself reports."""
+        at = self.at
+        if is_kept := at in (address, self._introductions.addresses.get(self.node)):
+            self.address, self._as_told = address, at != address
+        return is_kept
+
+    async def ask_life(self) -> bytes | None:
+        """Return the `life` of the process at the link's address, b"" if there is none, or None if it is silent."""
+        async with self._open_channel(self._dial.get(self.at, self.at), client_arguments(self._options)) as channel:
+            try:
+                return (await self._introduce(channel, self._options.introduce_ms / 2000)).life
+            except grpc.aio.AioRpcError as error:
+                return None if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED else b""
+
     # --- sending ----------------------------------------------------------------------------------------------------
 
     def queue_for(self, channel: Channel) -> SendQueue:
@@ -208,13 +223,15 @@ class PeerLink:
             beside.cancel()
             await asyncio.gather(beside, return_exceptions=True)
 
+    async def _introduce(self, channel: grpc.aio.Channel, timeout_s: float) -> pb.IntroduceResponse:
+        introduce: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(f"/{SERVICE}/Introduce")
+        request = self._introductions.request(self.node).SerializeToString()
+        response: pb.IntroduceResponse = pb.IntroduceResponse.FromString(await introduce(request, timeout=timeout_s))
+        return response
+
     async def _introduced(self) -> bool:
         assert self._channel is not None
-        introduce: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
-        introduce = self._channel.unary_unary(f"/{SERVICE}/Introduce")
-        request = self._introductions.request(self.node).SerializeToString()
-        data = await introduce(request, timeout=self._options.introduce_ms / 1000)
-        response = pb.IntroduceResponse.FromString(data)
+        response = await self._introduce(self._channel, self._options.introduce_ms / 1000)
         refusal = await self._introductions.handle_response(self.node, response)
         if refusal and refusal != self._logged_refusal:
             _log.error("%s", refusal)

@@ -34,6 +34,22 @@ class IntroduceRequest(google.protobuf.message.Message):
         ) -> None: ...
         def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
 
+    @typing.final
+    class RunsEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.int
+        value: builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: builtins.int = ...,
+            value: builtins.bytes = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     CLUSTER_FIELD_NUMBER: builtins.int
     NODE_FIELD_NUMBER: builtins.int
     NODE_UUID_FIELD_NUMBER: builtins.int
@@ -47,6 +63,7 @@ class IntroduceRequest(google.protobuf.message.Message):
     KNOWN_ANSWERS_FIELD_NUMBER: builtins.int
     FOUNDING_FIELD_NUMBER: builtins.int
     TO_UUID_FIELD_NUMBER: builtins.int
+    RUNS_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     """16 bytes, derived from the member list and the token."""
     node: builtins.int
@@ -73,6 +90,10 @@ class IntroduceRequest(google.protobuf.message.Message):
     def known_answers(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.bytes]:
         """Named results of test computations. Nodes compare the results that both have."""
 
+    @property
+    def runs(self) -> google.protobuf.internal.containers.ScalarMap[builtins.int, builtins.bytes]:
+        """The `life` of the latest starts of the sender's data directory, by incarnation."""
+
     def __init__(
         self,
         *,
@@ -89,8 +110,9 @@ class IntroduceRequest(google.protobuf.message.Message):
         known_answers: collections.abc.Mapping[builtins.str, builtins.bytes] | None = ...,
         founding: builtins.bytes = ...,
         to_uuid: builtins.bytes = ...,
+        runs: collections.abc.Mapping[builtins.int, builtins.bytes] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["activated", b"activated", "address", b"address", "cluster", b"cluster", "durability", b"durability", "founding", b"founding", "incarnation", b"incarnation", "known_answers", b"known_answers", "life", b"life", "node", b"node", "node_uuid", b"node_uuid", "protocol", b"protocol", "to_node", b"to_node", "to_uuid", b"to_uuid"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["activated", b"activated", "address", b"address", "cluster", b"cluster", "durability", b"durability", "founding", b"founding", "incarnation", b"incarnation", "known_answers", b"known_answers", "life", b"life", "node", b"node", "node_uuid", b"node_uuid", "protocol", b"protocol", "runs", b"runs", "to_node", b"to_node", "to_uuid", b"to_uuid"]) -> None: ...
 
 global___IntroduceRequest = IntroduceRequest
 
@@ -114,6 +136,22 @@ class IntroduceResponse(google.protobuf.message.Message):
         ) -> None: ...
         def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
 
+    @typing.final
+    class RunsEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.int
+        value: builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: builtins.int = ...,
+            value: builtins.bytes = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     ACCEPTED_FIELD_NUMBER: builtins.int
     REFUSAL_FIELD_NUMBER: builtins.int
     NODE_UUID_FIELD_NUMBER: builtins.int
@@ -128,6 +166,7 @@ class IntroduceResponse(google.protobuf.message.Message):
     KNOWN_ANSWERS_FIELD_NUMBER: builtins.int
     INCOMPATIBLE_FIELD_NUMBER: builtins.int
     WAITS_FIELD_NUMBER: builtins.int
+    RUNS_FIELD_NUMBER: builtins.int
     accepted: builtins.bool
     refusal: builtins.str
     """One line with the cause of the rejection and its fix."""
@@ -139,7 +178,7 @@ class IntroduceResponse(google.protobuf.message.Message):
     """Rejected because the responder knows the sender's ID with another data directory."""
     life: builtins.bytes
     outdated: builtins.bool
-    """Rejected because the responder has seen a later start of the sender's data directory."""
+    """Rejected because the responder has seen another start of the sender's data directory."""
     peer_port: builtins.int
     """The port on the same host that receives frames (docs/formats.md)."""
     durability: builtins.str
@@ -148,9 +187,13 @@ class IntroduceResponse(google.protobuf.message.Message):
     incompatible: builtins.bool
     """Rejected because the sender's arithmetic differs, or it lacks a feature that is in use."""
     waits: builtins.bool
-    """Not accepted yet, because the responder itself waits for an existing cluster."""
+    """Not accepted yet. The responder waits for its cluster, or for the sender's previous run."""
     @property
     def known_answers(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.bytes]:
+        """As in the request."""
+
+    @property
+    def runs(self) -> google.protobuf.internal.containers.ScalarMap[builtins.int, builtins.bytes]:
         """As in the request."""
 
     def __init__(
@@ -170,8 +213,9 @@ class IntroduceResponse(google.protobuf.message.Message):
         known_answers: collections.abc.Mapping[builtins.str, builtins.bytes] | None = ...,
         incompatible: builtins.bool = ...,
         waits: builtins.bool = ...,
+        runs: collections.abc.Mapping[builtins.int, builtins.bytes] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accepted", b"accepted", "address", b"address", "durability", b"durability", "holds_uuid", b"holds_uuid", "incarnation", b"incarnation", "incompatible", b"incompatible", "known_answers", b"known_answers", "life", b"life", "node_uuid", b"node_uuid", "other_folder", b"other_folder", "outdated", b"outdated", "peer_port", b"peer_port", "refusal", b"refusal", "waits", b"waits"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["accepted", b"accepted", "address", b"address", "durability", b"durability", "holds_uuid", b"holds_uuid", "incarnation", b"incarnation", "incompatible", b"incompatible", "known_answers", b"known_answers", "life", b"life", "node_uuid", b"node_uuid", "other_folder", b"other_folder", "outdated", b"outdated", "peer_port", b"peer_port", "refusal", b"refusal", "runs", b"runs", "waits", b"waits"]) -> None: ...
 
 global___IntroduceResponse = IntroduceResponse
 

@@ -1,8 +1,8 @@
 """Run the introduction, a handshake in which two nodes exchange and store their identities (I2 node-identity).
 
-A node's identity includes the UUID of its data directory (`folder` in the code) and its incarnation. The incarnation is
-the number of times that the node has started with that directory. The handshake checks these identities, so that a node
-that has lost data cannot take part as if it still had the data.
+A node is identified by the UUID of its data directory (`folder` in the code). Each start of its process draws a random
+`life`, which the directory and the peers store under the start's number, the incarnation. A directory whose history
+lacks a start that a peer has seen is therefore a copy, however often it has been started since.
 
 Nodes also exchange *known answers*, which are the results of fixed test computations. Matching results show that the
 nodes' arithmetic is bit-identical. Each known answer is named after a *feature*, so the names also show which features
@@ -12,7 +12,8 @@ Invariants:
 
 * A node confirms a peer's UUID only after storing it durably.
 * A known node with a different UUID is always rejected, and the rejection names the command that fixes it.
-* A node with a lower incarnation than before is rejected, because its directory is an old copy.
+* A directory that lacks the last start which this node has seen is rejected as outdated.
+* A new start is accepted only once the previous one is gone. If both respond, the new one is a clone.
 * A node with a new directory takes part only after every other member has confirmed its UUID.
 * A node with a new directory founds no cluster once it knows that its cluster exists (I8 one-founding).
 * Nodes that know different random cluster IDs reject each other.
@@ -24,14 +25,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
+from enum import Enum, auto
 from types import MappingProxyType
 from typing import Protocol
 
 from paramserver.consensus.core.configuration import ADDRESS_BYTES_MAX
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.core.protocols import PAXOS, RAFT
-from paramserver.consensus.transport.errors import FolderOutdated, FolderReplaced, IntroductionRefused
+from paramserver.consensus.transport.errors import IntroductionRefused
 from paramserver.consensus.transport.messages import NUMBER_MAX
 from paramserver.consensus.transport.sockets.wire import Origin
 from paramserver.consensus.v1 import consensus_pb2 as pb
@@ -48,10 +50,23 @@ PORT_MAX = 65535
 DURABILITY_MAX = 32
 """The maximum number of characters kept from a peer's durability setting."""
 DISPUTES_MAX = 64
-REPORT_S = 1.0
-"""How often a node with a new data directory reports the members that it is waiting for."""
 
 _log = logging.getLogger(__name__)
+
+
+class Objection(Enum):
+    """The kinds of rejection on which the rejected node must act."""
+
+    OTHER_DIRECTORY = auto()
+    """The peer has a different data directory on record for this node ID."""
+    OUTDATED = auto()
+    """The peer knows a start that this directory lacks."""
+    INCOMPATIBLE = auto()
+    """This node's arithmetic differs, or it lacks a feature that is in use."""
+
+
+async def _is_gone(_node: NodeId) -> bytes | None:
+    return b""
 
 
 class DirectoryIdentity(Protocol):
@@ -74,6 +89,9 @@ class DirectoryIdentity(Protocol):
 
     @property
     def lives(self) -> dict[NodeId, tuple[int, bytes]]: ...
+
+    @property
+    def runs(self) -> Mapping[int, bytes]: ...
 
     @property
     def features(self) -> dict[NodeId, frozenset[str]]: ...
@@ -124,8 +142,7 @@ class Introductions:
         Args:
             known_answers: The results of fixed test computations, by name. Two nodes must get the same result for every
                 computation that both know. The names also tell peers which features this node supports.
-            life: Random bytes that identify this process run. If a directory is replaced by an older copy, the node
-                reuses an incarnation number. Peers detect this because `life` is different.
+            life: Random bytes that identify this process run.
             durability: This node's `--durability` setting, which is compared with its peers' settings.
         """
         self._folder = folder
@@ -153,6 +170,10 @@ class Introductions:
         """The address that each peer reports for itself."""
         self.on_address: Callable[[NodeId, str], None] = lambda *_: None
         """Called with a peer and the address that it reported."""
+        self.life_of_connected: Callable[[NodeId], Awaitable[bytes | None]] = _is_gone
+        """Asks the process to which this node has a connection for its `life`. The result is empty if there is no such
+        process, and None if it stays silent.
+        """
         self.confirmed: set[NodeId] = set()
         """The members that have stored this directory's UUID."""
         self.refusals: dict[NodeId, str] = {}
@@ -161,12 +182,8 @@ class Introductions:
         """
         self.differing: dict[NodeId, str] = {}
         """The durability setting of each peer whose setting differs from this node's."""
-        self.other_folder = False
-        """True if a member has a different data directory on record for this node ID."""
-        self.outdated = asyncio.Event()
-        """Set when a member has seen a later incarnation of this directory. `refusals` gives the reason."""
-        self.incompatible: set[NodeId] = set()
-        """The members that reject this node because of its arithmetic or its features."""
+        self.objections: dict[NodeId, Objection] = {}
+        """The kind of some of the `refusals`. OUTDATED is never removed."""
         self.attempted: set[NodeId] = set()
         """The members with which a handshake has succeeded or failed since the process started."""
         self.disputes: set[str] = set()
@@ -177,33 +194,24 @@ class Introductions:
         """Return the members that have not confirmed this node since the process started."""
         return sorted(set(self._members) - {self._folder.node} - self.confirmed)
 
-    async def introduced(self, waiting: Callable[[list[NodeId]], None] | None = None) -> None:
+    async def introduced(self) -> None:
         """Wait until every member has confirmed this node's data directory, now or before a restart.
 
-        Only then may the node vote and acknowledge entries. `waiting` is called about once per second with the missing
-        members. Raises `IntroductionRefused` if a member rejects this node.
+        Only then may the node vote and acknowledge entries. Raises `IntroductionRefused` if a member rejects this node.
         """
         while not self._folder.activated:
             if self.refusals:
-                raise self.refused()
-            if not (missing := self.missing()):
+                raise IntroductionRefused(self.reasons())
+            if not self.missing():
                 async with self._saving:
                     await asyncio.to_thread(self._folder.activate)
                 return
             self.changed.clear()
-            try:
-                async with asyncio.timeout(REPORT_S):
-                    await self.changed.wait()
-            except TimeoutError:
-                if waiting is not None:
-                    waiting(missing)
+            await self.changed.wait()
 
-    def refused(self) -> IntroductionRefused:
-        """Return the error for the current `refusals`."""
-        text = "; ".join(text for _, text in sorted(self.refusals.items()))
-        if self.outdated.is_set():
-            return FolderOutdated(text)
-        return FolderReplaced(text) if self.other_folder else IntroductionRefused(text)
+    def reasons(self) -> str:
+        """Return the current `refusals` as one line."""
+        return "; ".join(text for _, text in sorted(self.refusals.items()))
 
     def features_of(self, node: NodeId) -> frozenset[str] | None:
         """Return the features that the node reported in its latest handshake, or None if there was none."""
@@ -251,31 +259,49 @@ class Introductions:
         return self._lives.get(node, (0, b""))[0]
 
     def outdated_folder(self, node: NodeId, *, met: int, shown: int) -> str:
-        """Return the rejection for a peer with an outdated data directory, including the command that fixes it."""
-        address, here = self._members.get(node, "host:port"), self._members.get(self._folder.node, "host:port")
-        again = "a different process with" if shown == met else "only"
+        """Return the rejection for a peer with an outdated data directory."""
+        now = "only" if shown < met else "a different process with" if shown == met else "another history up to"
         return (
-            f"node {node} was last seen with incarnation {met}, but now reports {again} incarnation {shown}: its data "
-            "directory is an older copy or lost the end of its log, so acknowledged entries are missing; restore the "
-            "current directory, or move this one aside, restart the node and replace it: paramserver node replace "
-            f"{node} {node}={address} --servers {here}"
+            f"node {node} was last seen with incarnation {met}, but now reports {now} incarnation {shown}: its data "
+            f"directory is an older copy or lost the end of its log, so acknowledged entries are missing; "
+            f"{self._how_to_replace(node)}"
         )
 
-    def _meet(self, node: NodeId, uuid: bytes, incarnation: int, life: bytes) -> str:
+    def _how_to_replace(self, node: NodeId) -> str:
+        address, here = self._members.get(node, "host:port"), self._members.get(self._folder.node, "host:port")
+        return (
+            "restore the current directory, or move this one aside and restart the server; with --node, healing then "
+            f"rebuilds it, or run: paramserver node replace {node} {node}={address} --servers {here}"
+        )
+
+    def _contradiction(self, node: NodeId, run: pb.IntroduceRequest | pb.IntroduceResponse) -> str:
+        """Return a rejection if the peer's history lacks the run on record. An older release reports no history."""
+        if (met := self._lives.get(node)) is None:
+            return ""
+        incarnation, life = met
+        known = run.life if run.incarnation == incarnation else run.runs.get(incarnation, life)
+        is_missing = run.incarnation < incarnation or known != life
+        return self.outdated_folder(node, met=incarnation, shown=run.incarnation) if is_missing else ""
+
+    def _meet(self, node: NodeId, run: pb.IntroduceRequest | pb.IntroduceResponse) -> str:
         """Record a peer's latest process run.
 
         Return a rejection if that run conflicts with the one on record, or else an empty string. The record is written
         to disk in the background, because the disk may have stalled.
         """
-        met = self._lives.get(node)
-        if met == (incarnation, life):
-            return ""
-        if met is not None and incarnation <= met[0]:
-            return self.outdated_folder(node, met=met[0], shown=incarnation)
-        self._lives[node] = (incarnation, life)
-        what = f"incarnation {incarnation} of node {node}"
-        self._store_later(what, lambda: self._folder.meet(node, uuid, incarnation, life))
-        return ""
+        if not (refusal := self._contradiction(node, run)) and self._lives.get(node) != (run.incarnation, run.life):
+            self._lives[node] = (run.incarnation, run.life)
+            what = f"incarnation {run.incarnation} of node {node}"
+            self._store_later(what, lambda: self._folder.meet(node, run.node_uuid, run.incarnation, run.life))
+        return refusal
+
+    async def _is_clone(self, request: pb.IntroduceRequest) -> bool | None:
+        """Return whether the run on record still responds beside this new one, or None if that is unclear."""
+        met = self._lives.get(request.node)
+        if met is None or met[1] in (b"", request.life) or self._contradiction(request.node, request):
+            return False
+        life = await self.life_of_connected(request.node)
+        return None if life is None else life == met[1]
 
     def _note_features(self, node: NodeId, uuid: bytes, answers: Mapping[str, bytes]) -> None:
         features = frozenset(self._known_answers).intersection(answers)
@@ -322,8 +348,9 @@ class Introductions:
         self._lives.pop(node, None)
 
     def _forget_refusal(self, node: NodeId) -> None:
-        self.refusals.pop(node, None)
-        self.incompatible.discard(node)
+        if self.objections.get(node) is not Objection.OUTDATED:
+            self.refusals.pop(node, None)
+            self.objections.pop(node, None)
 
     def _dispute(self, address: str) -> None:
         if _is_address(address) and len(self.disputes) < DISPUTES_MAX:
@@ -346,7 +373,10 @@ class Introductions:
         other = self.known(request.node) not in (None, request.node_uuid) if refusal else False
         outdated = ""
         if not refusal:
-            refusal = outdated = self._meet(request.node, request.node_uuid, request.incarnation, request.life)
+            if (is_clone := await self._is_clone(request)) is None:
+                refusal = f"node {self._folder.node} is still connected to an earlier process of node {request.node}"
+                return pb.IntroduceResponse(refusal=refusal, waits=True)
+            refusal = outdated = self._clone(request.node) if is_clone else self._meet(request.node, request)
         if not refusal:
             self._note_features(request.node, request.node_uuid, request.known_answers)
             self._compare_durability(request.node, request.durability)
@@ -367,6 +397,13 @@ class Introductions:
             address=self._members.get(self._folder.node, ""),
             known_answers=self._known_answers,
             incompatible=bool(incompatible),
+            runs=self._folder.runs,
+        )
+
+    def _clone(self, node: NodeId) -> str:
+        return (
+            f"node {node} is already running at {self.addresses.get(node, self._members.get(node))}, so this data "
+            "directory is an older copy of that server's; start this server with an empty directory"
         )
 
     def _note_predecessor(self, request: pb.IntroduceRequest) -> None:
@@ -375,7 +412,7 @@ class Introductions:
         is_for_this_node = (request.cluster, request.to_node) == (folder.cluster, folder.node)
         is_new = not folder.activated and not folder.joined
         if is_new and is_for_this_node and request.activated and request.to_uuid not in (b"", folder.uuid):
-            self.other_folder = True
+            self.objections[request.node] = Objection.OTHER_DIRECTORY
             known = request.to_uuid[:UUID_BYTES]
             self.refusals[request.node] = self.another_folder(folder.node, known=known, shown=folder.uuid)
             self.changed.set()
@@ -495,20 +532,19 @@ class Introductions:
             address=self._members.get(self._folder.node, ""),
             founding=folder.founding,
             to_uuid=self.known(to_node) or b"",
+            runs=folder.runs,
         )
 
     def handle_silence(self, node: NodeId) -> None:
         """Record that a peer did not respond. An earlier rejection came from a process that may be gone."""
         self.attempted.add(node)
-        if self._folder.activated and not self.outdated.is_set():
+        if self._folder.activated:
             self._forget_refusal(node)
 
     async def handle_response(self, node: NodeId, response: pb.IntroduceResponse) -> str:
         """Handle a peer's response. Return the reason why the nodes cannot connect, or an empty string."""
         if response.waits:
-            self.attempted.add(node)
             return response.refusal[:500]
-        self.other_folder = self.other_folder or response.other_folder
         if not response.accepted or not response.holds_uuid:
             refusal = f"node {node} rejects this node: {response.refusal[:500] or 'no reason given'}"
         elif len(response.node_uuid) != UUID_BYTES:
@@ -520,24 +556,30 @@ class Introductions:
         else:
             refusal = self._compare_arithmetic(node, response.known_answers)
             refusal = refusal or await self._remember(node, response.node_uuid)
-            refusal = refusal or self._meet(node, response.node_uuid, response.incarnation, response.life)
+            refusal = refusal or self._meet(node, response)
         self.attempted.add(node)
         self._forget_refusal(node)
         if refusal:
             self.refusals[node] = refusal
             self._dispute(self._members.get(node, ""))
-            if response.incompatible:
-                self.incompatible.add(node)
+            if objection := _objection(response):
+                self.objections.setdefault(node, objection)
         else:
             self.peer_ports[node] = response.peer_port
             self._note_features(node, response.node_uuid, response.known_answers)
             self._compare_durability(node, response.durability)
             self._note_address(node, response.address)
             self.confirmed.add(node)
-        if response.outdated:
-            self.outdated.set()
         self.changed.set()
         return refusal
+
+
+def _objection(response: pb.IntroduceResponse) -> Objection | None:
+    if response.outdated:
+        return Objection.OUTDATED
+    if response.incompatible:
+        return Objection.INCOMPATIBLE
+    return Objection.OTHER_DIRECTORY if response.other_folder else None
 
 
 def _is_address(address: str) -> bool:

@@ -34,6 +34,7 @@ class MockIdentity:
         self.joined = False
         self.founding = b""
         self.lives: dict[NodeId, tuple[int, bytes]] = {}
+        self.runs: dict[int, bytes] = {}
         self.features: dict[NodeId, frozenset[str]] = {}
 
     def remember_peer(self, node: NodeId, uuid: bytes) -> None:

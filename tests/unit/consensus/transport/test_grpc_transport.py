@@ -16,8 +16,8 @@ from crc32c import crc32c
 from paramserver.consensus.core.interface import AppendRequest, Entry, EntryKind, Heartbeat, Payload
 from paramserver.consensus.storage.errors import StorageFailed
 from paramserver.consensus.transport.codec import encode
-from paramserver.consensus.transport.errors import FolderOutdated, IntroductionRefused
-from paramserver.consensus.transport.grpc.introduction import PROTOCOL, Introductions
+from paramserver.consensus.transport.errors import IntroductionRefused
+from paramserver.consensus.transport.grpc.introduction import PROTOCOL, Introductions, Objection
 from paramserver.consensus.transport.grpc.service import SERVICE
 from paramserver.consensus.transport.interface import Channel, Envelope
 from paramserver.consensus.transport.sockets import link
@@ -272,12 +272,11 @@ def test_new_node_waits_for_all_members_and_reports_missing_ones() -> None:
     async def main() -> None:
         members = addresses(3)
         started = [Endpoint(MockIdentity(node), members) for node in (1, 2)]
-        waiting: list[list[int]] = []
         for end in started:
             await end.start()
-        introduced = [asyncio.create_task(end.transport.introductions.introduced(waiting.append)) for end in started]
+        introduced = [asyncio.create_task(end.transport.introductions.introduced()) for end in started]
         try:
-            await until(lambda: [3] in waiting)
+            await until(lambda: all(end.transport.introductions.missing() == [3] for end in started))
             assert not any(task.done() for task in introduced)
             assert not started[0].identity.activated
             third = Endpoint(MockIdentity(3), members)
@@ -469,20 +468,38 @@ def test_rolled_back_data_directory_is_rejected(shown: int) -> None:
         for end in (one, old):
             await end.start()
         try:
-            await asyncio.wait_for(old.transport.introductions.outdated.wait(), 10)
-            error = old.transport.introductions.refused()
+            await until(lambda: old.transport.introductions.objections == {1: Objection.OUTDATED})
+            error = old.transport.introductions.reasons()
             assert f"now reports {'only' if shown == 4 else 'a different process with'} incarnation {shown}" in str(
                 error
             )
             assert f"paramserver node replace 2 2={members[2]} --servers {members[1]}" in str(error)
             assert "\n" not in str(error)
-            assert isinstance(error, FolderOutdated)
             assert one.inbox.connections == []
             assert one.transport.connected == frozenset()
-            assert not one.transport.introductions.outdated.is_set()
+            assert not one.transport.introductions.objections
         finally:
             await one.stop()
             await old.stop()
+
+    asyncio.run(main())
+
+
+def test_a_clone_is_rejected_while_its_original_is_connected() -> None:
+    """The clone has the next incarnation, like a restart. The peer asks the original, which still responds."""
+
+    async def main() -> None:
+        async with endpoints(2) as (one, two):
+            await until(lambda: one.transport.connected == {2})
+            copied = MockIdentity(2, activated=True)
+            clone = Endpoint(copied, {1: one.members[1], 2: addresses(1)[1]}, incarnation=2)
+            await clone.start()
+            try:
+                await until(lambda: clone.transport.introductions.objections == {1: Objection.OUTDATED})
+                assert f"node 2 is already running at {two.members[2]}" in clone.transport.introductions.reasons()
+                assert (one.transport.connected, one.transport.introductions.met(2)) == ({2}, 1)
+            finally:
+                await clone.stop()
 
     asyncio.run(main())
 
@@ -505,7 +522,7 @@ def test_directory_from_before_cluster_recreation_is_rejected() -> None:
             for end in recreated:
                 refusals = end.transport.introductions.refusals
                 await until(lambda refusals=refusals: "the cluster was recreated" in refusals.get(3, ""))
-                assert not end.transport.introductions.outdated.is_set()
+                assert Objection.OUTDATED not in end.transport.introductions.objections.values()
             await until(lambda: recreated[0].transport.connected == {2})
         finally:
             for end in (*recreated, old):
@@ -536,7 +553,7 @@ def test_restarted_and_replaced_peers_are_accepted() -> None:
             await two.start()
             try:
                 await until(lambda: one.transport.connected == {2})
-                assert not two.transport.introductions.outdated.is_set()
+                assert not two.transport.introductions.objections
             finally:
                 await two.stop()
 
@@ -585,7 +602,7 @@ def test_admitting_replacement_disconnects_old_node() -> None:
             await until(lambda: one.transport.dropped["frame_of_stranger"] > 0)
             assert one.inbox.rounds() == []
             await until(lambda: "paramserver node replace 2 2=" in str(two.transport.introductions.refusals.get(1)))
-            assert two.transport.introductions.other_folder
+            assert two.transport.introductions.objections == {1: Objection.OTHER_DIRECTORY}
 
     asyncio.run(main())
 
