@@ -28,7 +28,7 @@ def view_of(answers: Sequence[Answer], timeout_s: float) -> ClusterView | None:
     if (leader := status.leader_of(answers, CATALOGUE_GROUP)) is None:
         return None
     try:
-        view = Admin([leader.address], timeout_s=timeout_s + SURVEY_S).members()
+        view = Admin([leader.address], timeout_s=timeout_s + SURVEY_S, cluster_name="").members()
     except AdminError:
         return None
     if (described := status.cluster_of([leader.address], timeout_s=timeout_s)) is None:

@@ -8,6 +8,7 @@ as protobuf messages.
 
 from __future__ import annotations
 
+import copy
 import secrets
 import time
 from collections.abc import Sequence
@@ -23,7 +24,7 @@ from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.net import hosts
 from paramserver.net.identity import ClusterIdentity
-from paramserver.net.one_cluster import addresses_of, identity_of
+from paramserver.net.one_cluster import addresses_of, identity_of, stated_name
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.block_runs import blocks_in, runs_of
 from paramserver.wire.messages import build, read
@@ -218,6 +219,7 @@ class Admin:
     servers: Sequence[str]
     timeout_s: float = 30.0
     clock: Clock = time
+    cluster_name: str = field(default_factory=stated_name)
     _cluster: ClusterIdentity | None = None
     """The cluster's identity, which is sent with each call once a server has reported it."""
     _others: Sequence[str] = ()
@@ -245,6 +247,16 @@ class Admin:
     def hosts(self) -> list[str]:
         """Return `servers`, with each DNS name that has several hosts replaced by these."""
         return hosts.expanded(self.servers)
+
+    def for_servers(self, servers: Sequence[str], timeout_s: float) -> Admin:
+        """Return a client that finds its cluster again, at these servers. Use it only to look at the cluster."""
+        other = copy.copy(self)
+        other.servers, other.timeout_s, other._cluster, other._leader = servers, timeout_s, None, ""
+        return other
+
+    def describe(self) -> pb.ClusterDescription | None:
+        """Return the description of the servers' cluster, or None if no server responds. Raises `Refusal`."""
+        return cluster_of(self.servers, timeout_s=min(self.timeout_s / 2, LEARN_TIMEOUT_S), name=self.cluster_name)
 
     def init(self, address: str, request: pb.InitRequest) -> pb.InitResponse:
         """Call `Init` on one server. Raises `Refusal`, whose message names the server."""
@@ -365,7 +377,7 @@ class Admin:
         """Send a request to group 0's leader, and retry until the timeout. A retried request takes effect only once."""
         deadline = self.clock.monotonic() + self.timeout_s
         self._cluster = self._cluster or self._identity()
-        waiting = list(dict.fromkeys([self._leader, *self.servers])) if self._leader else list(self.servers)
+        waiting = list(dict.fromkeys(filter(None, [self._leader, *self.hosts()])))
         said: dict[str, str] = {}
         turn = 0
         while True:
@@ -382,7 +394,9 @@ class Admin:
             try:
                 if self._cluster is None:  # Every request must name the cluster that it is meant for.
                     described = self._call(address, Method.DESCRIBE_CLUSTER, pb.DescribeClusterRequest(), attempt_s)
-                    self._cluster = self._identity() or identity_of(described)
+                    self._cluster = self._identity()
+                    if self._cluster is None and self.cluster_name in ("", described.name):
+                        self._cluster = identity_of(described)
                     continue
                 answer = self._call(address, method, request, attempt_s)
             except Refusal as refusal:
@@ -428,7 +442,7 @@ class Admin:
         Raises `RequestRejected` if the servers belong to different clusters.
         """
         try:
-            found = cluster_of(self.servers, timeout_s=min(self.timeout_s / 2, LEARN_TIMEOUT_S))
+            found = self.describe()
         except Refusal as refusal:
             raise RequestRejected(refusal.message, refusal.hint, code=refusal.code) from None
         if found is None:

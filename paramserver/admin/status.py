@@ -18,9 +18,9 @@ import grpc
 
 from paramserver.common import rehearsal
 from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
-from paramserver.net import channels, tls, tls_problems
+from paramserver.net import channels, hosts, tls, tls_problems
 from paramserver.net.identity import ClusterIdentity, check
-from paramserver.net.one_cluster import addresses_of, identity_of, one_cluster
+from paramserver.net.one_cluster import Search, identity_of, stated_name
 from paramserver.server.observe.node_status import (  # noqa: F401 (callers import the results from this module)
     ROLES,
     Answer,
@@ -107,29 +107,25 @@ def ask_all(
 
 
 def cluster_of(
-    servers: Iterable[str], *, timeout_s: float = ASK_TIMEOUT_S
+    servers: Iterable[str], *, timeout_s: float = ASK_TIMEOUT_S, name: str | None = None
 ) -> paramserver_pb2.ClusterDescription | None:
-    """Return one server's description of the cluster, or None if no server responds.
+    """Return the description of the servers' cluster, or None if no server responds.
 
-    The servers are queried concurrently, and each response lists the cluster's members. A listed server is known to
-    belong to that cluster. So this function stops waiting once a response lists all the servers that have not
-    responded. Raises `Refusal` if the servers belong to different clusters.
+    `name` is the name that the cluster must have, by default the one in the environment. Raises `Refusal` if the
+    servers belong to different clusters, or none has that name.
     """
-    answers: dict[str, paramserver_pb2.ClusterDescription] = {}
-    waiting = set(servers)
+    search = Search(hosts.expanded(list(servers)), name=stated_name() if name is None else name)
     ended: SimpleQueue[tuple[str, Any]] = SimpleQueue()
     with contextlib.ExitStack() as stack:
-        for address in waiting:
+        for address in search.hosts:
             stub: Any = paramserver_pb2_grpc.CatalogueStub(stack.enter_context(open_channel(address)))
             asked = stub.DescribeCluster.future(paramserver_pb2.DescribeClusterRequest(), timeout=timeout_s)
             asked.add_done_callback(lambda call, address=address: ended.put((address, call)))
-        while waiting and not any(addresses_of(one) >= waiting for one in answers.values()):
+        while not search.is_settled:
             address, call = ended.get()
-            waiting.discard(address)
-            if call.code() is grpc.StatusCode.OK:
-                answers[address] = call.result()
-    found = one_cluster(answers) if answers else None
-    if found is not None and (rejection := rehearsal.other_cluster(found.cluster, answers)):
+            search.add(address, call.result() if call.code() is grpc.StatusCode.OK else None)
+    found = search.result()
+    if found is not None and (rejection := rehearsal.other_cluster(found.cluster, search.hosts_of(found))):
         raise Refusal(Reason.INVALID, rejection[0], hint=rejection[1])
     return found
 
@@ -139,11 +135,16 @@ def everybody(addresses: Sequence[str], *, timeout_s: float = ASK_TIMEOUT_S) -> 
 
     Raises `Refusal` if the servers belong to different clusters.
     """
-    described = cluster_of(addresses, timeout_s=timeout_s)
-    known = described.nodes if described is not None else ()
-    return list(
-        dict.fromkeys([*addresses, *(one.address for one in known if one.state != paramserver_pb2.NODE_REMOVED)])
-    )
+    return _with_members(addresses, cluster_of(addresses, timeout_s=timeout_s))
+
+
+def _with_members(addresses: Sequence[str], described: paramserver_pb2.ClusterDescription | None) -> list[str]:
+    """Once the cluster is known, its members take the place of a name's hosts, which may be stale or listed twice."""
+    given = hosts.expanded(addresses)
+    if described is None:
+        return given
+    members = (one.address for one in described.nodes if one.state != paramserver_pb2.NODE_REMOVED)
+    return list(dict.fromkeys([*(one for one in given if not isinstance(one, hosts.Host)), *members]))
 
 
 def ask_cluster(
@@ -154,8 +155,8 @@ def ask_cluster(
     A node is reported as unreachable if a server of another cluster now has its address. Raises `Refusal` if `servers`
     belong to different clusters.
     """
-    addresses = everybody(servers, timeout_s=timeout_s)
     described = cluster_of(servers, timeout_s=timeout_s)
+    addresses = _with_members(servers, described)
     cluster = identity_of(described) if described is not None else None
     answers = ask_all(addresses, blocks=blocks, model=model, timeout_s=timeout_s, cluster=cluster)
     # A DNS name for the whole cluster leads to a node that also responds at its own address.
@@ -168,7 +169,7 @@ def named(answers: Sequence[Answer], *, timeout_s: float = ASK_TIMEOUT_S) -> tup
     nodes = reached(answers)
     if not nodes or len(nodes) == len(answers):
         return tuple(answers)
-    described = cluster_of([nodes[0].address], timeout_s=timeout_s)
+    described = cluster_of([nodes[0].address], timeout_s=timeout_s, name="")
     if described is None:
         return tuple(answers)
     numbers = {one.address: one.node for one in described.nodes}

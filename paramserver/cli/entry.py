@@ -275,7 +275,7 @@ def run_command(command: Command, words: list[str]) -> int:
     )
     known = module.FLAGS
     if any(flag.name == flags.SERVERS.name for flag in known):
-        known += flags.TLS
+        known += (flags.CLUSTER_NAME, *flags.TLS)
         os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # otherwise gRPC logs every connection attempt
     flags.add(parser, known)
     example = getattr(module, "COMMAND", "")  # defined by subcommands that run a program given after `--`
@@ -304,8 +304,16 @@ def run_command(command: Command, words: list[str]) -> int:
         known = adjust(known, parsed)
     values, problems = flags.read(known, parsed, unknown, ("--help",), told)
     problems += certificates(values if flags.TLS[0] in known else None)
+    cluster_name(values if flags.CLUSTER_NAME in known else None)
     values.command = rest
     return module.run(values, [*wrong, *problems])
+
+
+def cluster_name(values: flags.Values | None) -> None:
+    """Copy `--cluster-name` into the environment, or remove it there, as `certificates` does for the TLS flags."""
+    os.environ.pop(flags.CLUSTER_NAME.environment, None)
+    if values is not None and values["cluster_name"]:
+        os.environ[flags.CLUSTER_NAME.environment] = values["cluster_name"]
 
 
 def certificates(values: flags.Values | None) -> list[str]:

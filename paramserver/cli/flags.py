@@ -343,6 +343,14 @@ SERVERS = Flag(
     environment="PARAMSERVER_SERVERS",
 )
 """The flag of every command that connects to a cluster."""
+CLUSTER_NAME = Flag(
+    "--cluster-name",
+    "accept only servers that have this --cluster-name",
+    name_value,
+    metavar="NAME",
+    environment="PARAMSERVER_CLUSTER_NAME",
+)
+"""`entry` adds this flag to every command that has `SERVERS`."""
 TLS = (
     Flag("--tls-ca", "the cluster's CA certificate (PEM), for mutual TLS", path, metavar="FILE",
          environment="PARAMSERVER_TLS_CA", section="security"),

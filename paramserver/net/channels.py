@@ -14,6 +14,7 @@ from typing import Any, TypeAlias
 import grpc
 import grpc.aio
 
+from paramserver.net.hosts import Host
 from paramserver.net.tls import CertificateFiles, Certificates
 
 Options: TypeAlias = Iterable[tuple[str, int | str]]
@@ -61,7 +62,7 @@ def open_channel(address: str, options: Options = (), certificates: Certificates
     if certificates is None:
         return grpc.insecure_channel(target(address), options=merged(options))
     secured = _credentials(certificates, certificates.current())
-    return grpc.secure_channel(target(address), secured, options=_secure_options(options, certificates))
+    return grpc.secure_channel(target(address), secured, options=_secure_options(address, options, certificates))
 
 
 def open_async_channel(
@@ -73,8 +74,8 @@ def open_async_channel(
     return _SecureChannel(address, options, certificates)
 
 
-def _secure_options(options: Options, certificates: Certificates) -> list[tuple[str, int | str]]:
-    name = certificates.files.server_name
+def _secure_options(address: str, options: Options, certificates: Certificates) -> list[tuple[str, int | str]]:
+    name = certificates.name_of(address.name if isinstance(address, Host) else "")
     return merged([*options, ("grpc.ssl_target_name_override", name)] if name else options)
 
 
@@ -107,7 +108,7 @@ class _SecureChannel(grpc.aio.Channel):
             self._channel = grpc.aio.secure_channel(
                 target(self._address),
                 _credentials(self._certificates, loaded),
-                options=_secure_options(self._options, self._certificates),
+                options=_secure_options(self._address, self._options, self._certificates),
             )
         return self._channel
 

@@ -15,6 +15,7 @@ import grpc
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.net.channels import open_channel
+from paramserver.net.hosts import Host
 from paramserver.net.tls import REASONS, Certificates, new_context, reason_of
 
 EXPLAIN_S = 2.0
@@ -78,6 +79,7 @@ def diagnose(address: str, ours: Certificates | None) -> Refusal | None:
     """Like `explain`, but return the problem as an error with its condition, or None."""
     host, _, port = address.rpartition(":")
     host = host.strip("[]").removesuffix(".")
+    name = address.name if isinstance(address, Host) else host
     try:
         connection = socket.create_connection((host, int(port)), EXPLAIN_S)
     except OSError:
@@ -89,7 +91,7 @@ def diagnose(address: str, ours: Certificates | None) -> Refusal | None:
                 Refusal(Reason.UNTRUSTED, message, condition=Condition.ONE_SIDED_TLS) if _is_tls(connection) else None
             )
         try:
-            ours.current().probe.wrap_socket(connection, server_hostname=ours.name_of(host)).close()
+            ours.current().probe.wrap_socket(connection, server_hostname=ours.name_of(name)).close()
         except (ssl.SSLEOFError, TimeoutError):
             return None  # The server is overloaded or stopping.
         except ssl.SSLError as error:

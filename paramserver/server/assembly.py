@@ -18,7 +18,7 @@ from paramserver.consensus.runtime import NodeRuntime
 from paramserver.consensus.runtime.interface import GroupListener, Outcome, Refused, StateMachine, WorkerThreads
 from paramserver.consensus.runtime.threads.mailbox import PostLetter
 from paramserver.net.access import Access, access_in
-from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, read_terms
 from paramserver.server.catalogue.commands import UrgentCommand, decode
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
@@ -241,6 +241,11 @@ class Assembly:
         """Whether this node is joining an existing cluster, and the metadata group has not admitted it yet."""
         return self._storage.directory.joined and not self.hosting.admitted.is_set()
 
+    @property
+    def has_models(self) -> bool:
+        """Whether a replica on this node shows that the cluster has ever had a model."""
+        return self.catalogue.next_model > 1 or bool(self.shards_here())
+
     def shards_here(self) -> list[Shard]:
         """Return the shards of all data groups on this node."""
         machines = [hosted.machine for _, hosted in sorted(self.groups.hosted.items())]
@@ -251,7 +256,7 @@ class Assembly:
 
         `clients` applies the limits for clients. `nodes` serves other servers and operators, without those limits.
         """
-        me = self._identity
+        me, charter = self._identity, self._network.charter
         # The data groups need no guard, because a client reaches them only with a model's id.
         when_open, joining = clients.guarded(self._admit), self._join_service()
         return (
@@ -264,6 +269,8 @@ class Assembly:
                 members=lambda: self._network.members() if self._storage.directory.activated else {},
                 capacity=self._capacity,
                 founding=lambda: self._storage.directory.founding,
+                name="" if charter is None else charter.identity.name,
+                token_digest="" if charter is None else read_terms(charter.terms).token_digest,
             ).handlers(when_open, always=clients),
             self.data.handlers(clients),
             self._locks.handlers(when_open),
@@ -277,15 +284,7 @@ class Assembly:
     def _join_service(self) -> JoinService | None:
         if (charter := self._network.charter) is None:
             return None
-        directory = self._storage.directory
-        return JoinService(
-            charter,
-            self.catalogue_leader,
-            self.catalogue,
-            self.groups,
-            self._network.unary,
-            is_founding=lambda: not directory.activated and not directory.joined,
-        )
+        return JoinService(charter, self.catalogue_leader, self.catalogue, self.groups, self._network.unary)
 
     def _founding(self) -> pb.Founding | None:
         directory = self._storage.directory
@@ -300,6 +299,7 @@ class Assembly:
             directory=self.hosting.current,
             leads=self.catalogue_leader.leads,
             node_uuid=self._identity.node_uuid,
+            has_models=self.has_models,
         )
 
     def _admit(self, metadata: Iterable[Any] | None) -> None:

@@ -12,6 +12,7 @@ import socket
 from collections.abc import Mapping
 from dataclasses import field, replace
 
+from paramserver.common.names import name_problems
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.replica.config import RaftConfig
 from paramserver.consensus.runtime.options import RuntimeOptions, default_raft
@@ -64,6 +65,8 @@ class NodeConfig:
     """Addresses or DNS names of a cluster that this server joins automatically, without `node` and `members`. Its own
     address is `join` if that is set, and otherwise `listen`.
     """
+    cluster_name: str = ""
+    """The cluster's name. The data directory keeps it, and the server joins only a cluster that has it."""
     data_dir: str = ""
     """This node's data directory. It is created if missing, and rejected if it belongs to another node or cluster."""
     token: str = ""
@@ -221,6 +224,8 @@ class NodeConfig:
         problems += self._flow_problems()
         if self.zone:
             problems += [str(problem) for problem in zone_problems("zone", self.zone)]
+        if self.cluster_name:
+            problems += [str(problem) for problem in name_problems("cluster_name", self.cluster_name)]
         if len(self.machine) > MACHINE_CHARACTERS_MAX:
             problems.append(f"machine has {len(self.machine)} characters; the limit is {MACHINE_CHARACTERS_MAX}")
         return problems + self._time_problems() + self._size_problems()

@@ -6,6 +6,7 @@ corruption that recovery finds is logged.
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 from collections.abc import Callable, Mapping
@@ -15,14 +16,16 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.storage.clean_shutdown import open_log
 from paramserver.consensus.storage.direct import DirectFileSystem
+from paramserver.consensus.storage.errors import StorageFailed
 from paramserver.consensus.storage.filesystem import DirectoryLock, OsFileSystem
 from paramserver.consensus.storage.identity import ClusterListing, NodeIdentity, load_or_create
 from paramserver.consensus.storage.interface import FileSystem, Recovery
 from paramserver.consensus.storage.snapshots import SnapshotFiles
 from paramserver.consensus.storage.wal.recovery import CountRead, uncounted
 from paramserver.consensus.storage.wal.wal import Wal
+from paramserver.consensus.transport.nodes import LIFE_BYTES
 from paramserver.net.identity import ClusterIdentity, Metadata
-from paramserver.server.catalogue.bootstrap import cluster_id, terms
+from paramserver.server.catalogue.bootstrap import cluster_id, founding_id, terms
 from paramserver.server.catalogue.placement.facts import Founding
 from paramserver.server.config import REPLICATED, NodeConfig
 from paramserver.server.directory import load as load_directory
@@ -55,6 +58,11 @@ class Disk:
     """The cluster's description according to the current configuration."""
     moved: dict[NodeId, tuple[bytes, str]]
     """The nodes whose configured address has changed, each with (data directory uuid, new address)."""
+
+    @property
+    def life(self) -> bytes:
+        """The random id of this process run."""
+        return self.identity.runs[self.recovery.incarnation]
 
     def cluster(self) -> ClusterIdentity:
         """Return the cluster identity against which incoming calls are checked.
@@ -102,6 +110,7 @@ class Disk:
             if set_aside.is_unfinished(filesystem, folder, identity):
                 identity, directory = set_aside.set_aside(filesystem, folder, identity, Founding(), random_bytes), None
             identity.use_protocol(config.protocol)
+            identity.use_name(config.cluster_name)
             if config.join:
                 identity.join()
             moved = _moved(identity, listed, {} if identity.cluster == cluster else recorded)
@@ -118,6 +127,10 @@ class Disk:
                 replicated=config.durability == REPLICATED,
                 count_read=count_read,
             )
+            with contextlib.suppress(StorageFailed):  # A server must start on a full disk. The next write stores it.
+                identity.record_run(recovery.incarnation, random_bytes(LIFE_BYTES))
+            if identity.founding == founding_id({**identity.peers, identity.node: identity.uuid}):
+                identity.activate()  # All founders of `cluster init` know each other, so none waits for confirmations.
             snapshots = SnapshotFiles(filesystem, f"{folder}/snapshots")
         except BaseException:
             lock.release()

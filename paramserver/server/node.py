@@ -158,6 +158,7 @@ class Node:
             open_channel=open_channel,
             options=transport_options,
             known_answers=features,
+            life=disk.life,
             durability=config.durability,
             dial=config.dial,
             peer_listen=config.peer_bind,
@@ -394,6 +395,7 @@ class Node:
         if self._injection is not None:
             yield self._injection.alarm()
         yield from self._files.alarms()
+        yield from self._member.alarms()
         yield from self._setup_alarms()
         for leader in self._parts.shards.values():
             yield from leader.alarms

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from dataclasses import replace
 from functools import partial
 
@@ -13,9 +14,12 @@ from paramserver.consensus.storage.filesystem import DirectoryLock, OsFileSystem
 from paramserver.consensus.transport.grpc.arguments import server_options
 from paramserver.net import hosts
 from paramserver.net.channels import open_async_channel
+from paramserver.server import directory
 from paramserver.server.config import NodeConfig
 from paramserver.server.disk import UnusableDirectory
+from paramserver.server.features import announcement
 from paramserver.server.graceful_stop import until_stopped
+from paramserver.server.known_answers import known_answers
 from paramserver.server.membership import lobby
 from paramserver.server.membership.application import Surroundings
 from paramserver.server.rpc.service_table import ServiceTable
@@ -24,6 +28,7 @@ from paramserver.server.security.gate import Gate
 from paramserver.server.security.sockets import SocketSecurity
 from paramserver.server.security.tokens import Tokens
 from paramserver.server.start_errors import NewCredentials, bind
+from paramserver.v1 import paramserver_pb2 as pb
 
 log = logging.getLogger("paramserver")
 
@@ -40,12 +45,12 @@ async def get_number(
     Raises `CannotStart`, `UnusableDirectory` or `StorageError`.
     """
     filesystem = OsFileSystem()
-    config = replace(config, join=await _own_address(config, stop))
     try:
         lock = DirectoryLock(config.data_dir)
     except OSError as error:
         raise UnusableDirectory(f"cannot use data directory {config.data_dir!r}: {error.strerror}") from None
     try:
+        config = replace(config, join=await _own_address(config, filesystem, stop))
         if not stop.is_set() and lobby.needs_number(config, filesystem):
             await _wait(config, stop, sockets, shown)
         return config if stop.is_set() else lobby.numbered(config, filesystem)
@@ -53,10 +58,11 @@ async def get_number(
         lock.release()
 
 
-async def _own_address(config: NodeConfig, stop: asyncio.Event) -> str:
+async def _own_address(config: NodeConfig, filesystem: OsFileSystem, stop: asyncio.Event) -> str:
     """Return this server's address. A new DNS name may not exist until its first machine is registered."""
-    is_logged = False
-    while not (address := await asyncio.to_thread(hosts.own_address, config.address, config.join_cluster)):
+    saved, is_logged = directory.load(filesystem, config.data_dir), False
+    known = [node.address for node in (saved.nodes if saved else ()) if node.state != pb.NODE_REMOVED]
+    while not (address := await asyncio.to_thread(hosts.own_address, config.address, config.join_cluster, known)):
         if stop.is_set():
             break
         if not is_logged:
@@ -70,7 +76,9 @@ async def _wait(config: NodeConfig, stop: asyncio.Event, sockets: SocketSecurity
     certificates = sockets.certificates
     open_channel = partial(open_async_channel, certificates=certificates)
     unary = UnaryClient(config.dial, patience=config.patience, open_channel=open_channel)
-    waiting = lobby.Lobby(config, OsFileSystem(), unary, Surroundings(tls_problem=sockets.explain))
+    features = announcement(known_answers(), start_closed=config.start_closed)
+    surroundings = Surroundings(tls_problem=sockets.explain)
+    waiting = lobby.Lobby(config, OsFileSystem(), unary, surroundings, features=features, now_s=time.time)
     services = ServiceTable()
     services.add(*waiting.handlers())
     gate = Gate(Tokens(), secured=certificates is not None, tell=sockets.tell)

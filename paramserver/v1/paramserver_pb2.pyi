@@ -1051,6 +1051,8 @@ class ClusterDescription(google.protobuf.message.Message):
     DIRECTORY_FIELD_NUMBER: builtins.int
     ZONE_FIELD_NUMBER: builtins.int
     FOUNDING_FIELD_NUMBER: builtins.int
+    NAME_FIELD_NUMBER: builtins.int
+    TOKEN_DIGEST_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     node: builtins.int
     """The responding node."""
@@ -1060,6 +1062,10 @@ class ClusterDescription(google.protobuf.message.Message):
     """The responding node's zone. Other nodes announce their own zones."""
     founding: builtins.bytes
     """The cluster's random id. Empty if the responding node does not know it."""
+    name: builtins.str
+    """The responding server's cluster name, if it has one."""
+    token_digest: builtins.str
+    """A digest of the cluster's --token, which is no secret."""
     @property
     def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeDescription]: ...
     @property
@@ -1074,8 +1080,10 @@ class ClusterDescription(google.protobuf.message.Message):
         directory: builtins.int = ...,
         zone: builtins.str = ...,
         founding: builtins.bytes = ...,
+        name: builtins.str = ...,
+        token_digest: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "directory", b"directory", "founding", b"founding", "groups", b"groups", "node", b"node", "nodes", b"nodes", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "directory", b"directory", "founding", b"founding", "groups", b"groups", "name", b"name", "node", b"node", "nodes", b"nodes", "token_digest", b"token_digest", "zone", b"zone"]) -> None: ...
 
 global___ClusterDescription = ClusterDescription
 
@@ -3809,11 +3817,14 @@ class ConsultResponse(google.protobuf.message.Message):
     DIRECTORY_FIELD_NUMBER: builtins.int
     LEADS_FIELD_NUMBER: builtins.int
     NODE_UUID_FIELD_NUMBER: builtins.int
+    HAS_MODELS_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     leads: builtins.bool
     """The responding node leads group 0."""
     node_uuid: builtins.bytes
     """A server that has no number yet sets only this field."""
+    has_models: builtins.bool
+    """A replica on the responding node shows that the cluster has had a model."""
     @property
     def founding(self) -> global___Founding: ...
     @property
@@ -3833,9 +3844,10 @@ class ConsultResponse(google.protobuf.message.Message):
         directory: global___Directory | None = ...,
         leads: builtins.bool = ...,
         node_uuid: builtins.bytes = ...,
+        has_models: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["directory", b"directory", "founding", b"founding"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "directory", b"directory", "folders", b"folders", "founding", b"founding", "leads", b"leads", "node_uuid", b"node_uuid"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "directory", b"directory", "folders", b"folders", "founding", b"founding", "has_models", b"has_models", "leads", b"leads", "node_uuid", b"node_uuid"]) -> None: ...
 
 global___ConsultResponse = ConsultResponse
 
@@ -3883,6 +3895,22 @@ class JoinResponse(google.protobuf.message.Message):
         ) -> None: ...
         def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
 
+    @typing.final
+    class FoundersEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.int
+        value: builtins.bytes
+        def __init__(
+            self,
+            *,
+            key: builtins.int = ...,
+            value: builtins.bytes = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     NODE_FIELD_NUMBER: builtins.int
     OTHERS_FIELD_NUMBER: builtins.int
     CLUSTER_FIELD_NUMBER: builtins.int
@@ -3890,13 +3918,18 @@ class JoinResponse(google.protobuf.message.Message):
     MEMBERS_FIELD_NUMBER: builtins.int
     FOUNDER_FIELD_NUMBER: builtins.int
     DIRECTORY_FIELD_NUMBER: builtins.int
+    FOUNDERS_FIELD_NUMBER: builtins.int
+    FOUNDING_FIELD_NUMBER: builtins.int
+    NAME_FIELD_NUMBER: builtins.int
     node: builtins.int
     """The server's number, or 0 if it must ask the servers in `others`."""
     cluster: builtins.bytes
     terms: builtins.str
     """As in a data directory's identity file."""
     founder: builtins.bool
-    """The server is a founder of a cluster that has not started yet."""
+    """The server is a founder, and creates the initial replicas."""
+    name: builtins.str
+    """The cluster's name, if it has one."""
     @property
     def others(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
     @property
@@ -3905,6 +3938,12 @@ class JoinResponse(google.protobuf.message.Message):
 
     @property
     def directory(self) -> global___Directory: ...
+    @property
+    def founders(self) -> google.protobuf.internal.containers.ScalarMap[builtins.int, builtins.bytes]:
+        """For a founder: the data directories of all founders."""
+
+    @property
+    def founding(self) -> global___Founding: ...
     def __init__(
         self,
         *,
@@ -3915,15 +3954,18 @@ class JoinResponse(google.protobuf.message.Message):
         members: collections.abc.Mapping[builtins.int, builtins.str] | None = ...,
         founder: builtins.bool = ...,
         directory: global___Directory | None = ...,
+        founders: collections.abc.Mapping[builtins.int, builtins.bytes] | None = ...,
+        founding: global___Founding | None = ...,
+        name: builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["directory", b"directory"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "directory", b"directory", "founder", b"founder", "members", b"members", "node", b"node", "others", b"others", "terms", b"terms"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["directory", b"directory", "founding", b"founding"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "directory", b"directory", "founder", b"founder", "founders", b"founders", "founding", b"founding", "members", b"members", "name", b"name", "node", b"node", "others", b"others", "terms", b"terms"]) -> None: ...
 
 global___JoinResponse = JoinResponse
 
 @typing.final
 class InitRequest(google.protobuf.message.Message):
-    """Without a ticket, the request changes nothing. A ticket reserves the server, and `members` then founds the cluster."""
+    """Without `members`, the request changes nothing. Only a server of 0.10.0 reads `ticket`, which reserves it."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -3950,11 +3992,13 @@ class InitResponse(google.protobuf.message.Message):
     ADDRESS_FIELD_NUMBER: builtins.int
     TOKEN_DIGEST_FIELD_NUMBER: builtins.int
     PROTOCOL_FIELD_NUMBER: builtins.int
+    NAME_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     """Empty while the server belongs to no cluster."""
     address: builtins.str
     token_digest: builtins.str
     protocol: builtins.str
+    name: builtins.str
     def __init__(
         self,
         *,
@@ -3962,8 +4006,9 @@ class InitResponse(google.protobuf.message.Message):
         address: builtins.str = ...,
         token_digest: builtins.str = ...,
         protocol: builtins.str = ...,
+        name: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "cluster", b"cluster", "protocol", b"protocol", "token_digest", b"token_digest"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "cluster", b"cluster", "name", b"name", "protocol", b"protocol", "token_digest", b"token_digest"]) -> None: ...
 
 global___InitResponse = InitResponse
 

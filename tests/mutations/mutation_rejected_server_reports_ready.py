@@ -2,7 +2,8 @@
 
 import pytest
 
-from paramserver.server.membership.member import Member
+from paramserver.server.membership.startup import Startup
+from paramserver.server.membership.states import Handshakes, State
 
 NAME = "rejected_server_reports_ready"
 HAZARD = "23: a server with a replaced directory reports that it is ready"
@@ -10,7 +11,7 @@ CAUGHT_BY = ["tests/simulation/test_simulation_healing.py::test_script[late moun
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def accepted(self):
-        return None
-
-    monkeypatch.setattr(Member, "_accepted", accepted)
+    handshakes = Startup._handshakes
+    monkeypatch.setattr(
+        Startup, "_handshakes", lambda self: Handshakes.ACCEPTED if self.state is State.STARTED else handshakes(self)
+    )

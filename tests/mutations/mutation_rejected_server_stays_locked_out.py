@@ -10,7 +10,4 @@ CAUGHT_BY = ["tests/simulation/test_simulation_healing.py::test_script[late moun
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def ignore(self, address, response):
-        return None
-
-    monkeypatch.setattr(Standing, "_follow", ignore)
+    monkeypatch.setattr(Standing, "_supersession", lambda self, directory, source: "")

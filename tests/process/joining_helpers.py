@@ -43,6 +43,8 @@ class Joiners:
 
     def __init__(self, directory: Path, stack: ExitStack, client_flags: Sequence[str]) -> None:
         self._directory, self._stack, self._client_flags = directory, stack, client_flags
+        self.environment: dict[str, str] = {}
+        """Further variables for the servers that start from now on."""
 
     def address(self) -> str:
         ports = self._stack.enter_context(ReservedPorts(1))
@@ -53,7 +55,7 @@ class Joiners:
         data_dir = self._directory / f"server-{address.rpartition(':')[2]}"
         command = [*PARAMSERVER, "server", f"--join-cluster={cluster}", f"--listen={listen or address}"]
         command += [f"--data-dir={data_dir}", *SMALL.flags, *CALM, *flags]
-        process = child.Child(data_dir.name, command, data_dir.with_suffix(".log"))
+        process = child.Child(data_dir.name, command, data_dir.with_suffix(".log"), environment=self.environment)
         self._stack.callback(process.kill)
         process.start()
         return Server(address, data_dir, process)

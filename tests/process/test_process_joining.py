@@ -100,3 +100,36 @@ def test_a_restarted_worker_finds_the_successor_of_its_only_server(fleet: Joiner
 def test_drain_rejects_a_directory_without_a_server(fleet: Joiners, tmp_path: Path) -> None:
     done = fleet.attempt(fleet.address(), "node", "drain", f"--data-dir={tmp_path}")
     assert (done.returncode, "a server that has joined the cluster" in done.stderr) == (codes.USAGE, True)
+
+
+def test_a_cluster_name_and_a_directory_keep_callers_from_another_cluster(fleet: Joiners) -> None:
+    """Both clusters have a node 1. A shutdown script on the staging machine names production's server."""
+    (production,), (staging,) = (fleet.founded(1, f"--cluster-name={name}") for name in ("production", "staging"))
+    drain = fleet.attempt(production.address, "node", "drain", f"--data-dir={staging.data_dir}")
+    assert (drain.returncode, "has no node with the data directory" in drain.stderr) == (codes.REFUSED, True)
+    both = listed([staging, production])
+    with pytest.raises(paramserver.errors.InvalidArgument, match="different clusters"):
+        paramserver.connect(both, timeout=PATIENT_S)
+    with paramserver.connect(both, cluster_name="production", timeout=PATIENT_S) as client:
+        assert list(client.nodes.values()) == [production.address]
+    assert production.address in fleet.run(both, "node", "list", "--cluster-name=production")
+
+
+@pytest.mark.timeout(300)
+def test_a_joined_cluster_of_0_10_0_upgrades_in_place_and_gains_a_name(fleet: Joiners, tmp_path: Path) -> None:
+    """A worker trains between the restarts, and starts again each time with its session file. In the middle, a new
+    server joins the mixed cluster.
+    """
+    unpack(COMPAT / "release-72ae5b25.tar.xz", tmp_path / "release")
+    fleet.environment = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
+    servers, session = fleet.founded(3, "--groups=1"), tmp_path / "session"
+    fleet.environment, everyone = {}, listed(servers)
+    for step, old in enumerate(servers, start=1):
+        with paramserver.connect(everyone, session_file=session, timeout=PATIENT_S) as client:
+            model = client.model("m", optimizer=paramserver.sgd(1), rank=0, initial=ONES)
+            assert old.process.terminate(PATIENT_S) == 0
+            assert model.push_pull(ONES).result()["w"].tolist() == [1 - step] * 10
+        fleet.start(everyone, "--cluster-name=production", address=old.address).number()
+        if step == 2:
+            assert fleet.start(everyone).number() == 4
+        fleet.run(everyone, "health", "--strict", f"--wait={PATIENT_S}", "--cluster-name=production")

@@ -74,6 +74,7 @@ def connect(
     zone: str = "",
     transport: str | None = None,
     tls: Tls | None = None,
+    cluster_name: str | None = None,
     network: Callable[[], Network] = GrpcNetwork,
 ) -> Connecting:
     """Connect to a cluster, with the arguments of [`paramserver.connect`][].
@@ -85,7 +86,7 @@ def connect(
         InvalidArgument: An argument is invalid. Awaiting the result raises the other errors of `paramserver.connect`.
     """
     servers, session_file = from_environment(servers, session_file)
-    client = blocking.client_of(servers, name, timeout, pull_policy, zone, transport, tls, network)
+    client = blocking.client_of(servers, name, timeout, pull_policy, zone, transport, tls, network, cluster_name)
     return Connecting(client, session_file)
 
 

@@ -16,16 +16,18 @@ from dataclasses import dataclass, field
 
 from paramserver.common.errors import Reason, Refusal, shown
 from paramserver.common.listing import listed
+from paramserver.net import hosts
 from paramserver.net.access import Access
 from paramserver.net.identity import ClusterIdentity, Metadata
-from paramserver.net.one_cluster import addresses_of, identity_of, one_cluster
+from paramserver.net.one_cluster import Search, identity_of
 from paramserver.net.tls_problems import HOW
 from paramserver.net.zones import zone_problems
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.cluster.session import Remembered
+from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.errors import Unavailable
-from paramserver.worker.transport.network import Method, Network
+from paramserver.worker.transport.network import Method, Names, Network
 from paramserver.worker.transport.refusals import transient
 from paramserver.worker.transport.retry import Backoff, BackoffOptions
 
@@ -35,6 +37,7 @@ DESCRIBE_TIMEOUT_MOST_S = 8.0
 time that all servers time out, because a slow link may need longer.
 """
 LEARN_ATTEMPTS = 5
+SEARCH_S = 1.0
 WATCH_BACKOFF = BackoffOptions(first_ms=10, most_ms=250)
 
 
@@ -129,8 +132,13 @@ class Discovery:
         *,
         patience_s: float = DESCRIBE_TIMEOUT_S,
         remembered: Remembered | None = None,
+        name: str = "",
     ) -> None:
-        """`patience_s` is the timeout of the first attempt. `remembered` comes from the client's session file."""
+        """`patience_s` is the timeout of the first attempt. `remembered` comes from the client's session file.
+
+        `name` is the name that the cluster must have, if any.
+        """
+        self._name = name
         self._network = network
         self._servers = servers
         self._remembered = remembered
@@ -146,59 +154,66 @@ class Discovery:
 
         Raises:
             Unavailable: Every address failed with a permanent error.
-            Refusal: The servers belong to different clusters.
+            Refusal: The servers belong to different clusters, or none has the stated name.
         """
         backoff = Backoff(BackoffOptions(first_ms=20, most_ms=500))
         while True:
             began_s = asyncio.get_running_loop().time()
-            description = await self._or_remembered(await self._ask_all())
+            addresses = await self._hosts()
+            description = await self._find(addresses)
             if description is not None:
                 return _cluster(description, routes)
             if asyncio.get_running_loop().time() - began_s >= self._patience_s:
                 self._patience_s = min(2 * self._patience_s, DESCRIBE_TIMEOUT_MOST_S)
-            if self._final.issuperset(self._servers):
+            if self._final.issuperset(addresses):
                 reasons = described_problems(self.problems)
                 raise Unavailable(
                     f"no server returned a cluster description ({reasons})", tls_hint(self.problems) or self._hint
                 )
             await asyncio.sleep(backoff.next_s())
 
-    async def _or_remembered(self, found: pb.ClusterDescription | None) -> pb.ClusterDescription | None:
-        """Look for the session's cluster at its last known addresses, if the listed servers no longer belong to it.
+    async def again(self) -> pb.ClusterDescription | None:
+        """Ask the hosts once more. By now, every call names the client's cluster, so other clusters reject it."""
+        with contextlib.suppress(Refusal):
+            return await Search(await self._hosts()).run(self._ask)
+        return None
 
-        A cluster with another derived id is the user's choice, so it is returned unchanged.
-        """
-        if (remembered := self._remembered) is None:
-            return found
-        if found is not None and (found.cluster != remembered.cluster.cluster or remembered.is_described_by(found)):
-            return found
-        others = [address for address in remembered.addresses if address not in self._servers]
-        for description in await asyncio.gather(*map(self._ask, others)):
-            if description is not None and remembered.is_described_by(description):
-                return description
-        return found
+    async def _hosts(self) -> Sequence[str]:
+        network = self._network
+        if isinstance(network, Names) and any(map(hosts.is_name, self._servers)):
+            return await run_in_thread(lambda: network.hosts(self._servers))
+        return self._servers
 
-    async def _ask_all(self) -> pb.ClusterDescription | None:
-        """Query all servers concurrently, and return one description, or None if no server responded.
-
-        The method returns early if a response shows that all remaining servers are members of the same cluster.
-        Otherwise it keeps waiting, because an unlisted server may belong to a different cluster.
-        """
-        asking = {asyncio.create_task(self._ask(address)): address for address in self._servers}
-        answers: dict[str, pb.ClusterDescription] = {}
+    async def _find(self, addresses: Sequence[str]) -> pb.ClusterDescription | None:
+        """Ask the hosts. If none is in the session's cluster, also ask at that cluster's last known addresses."""
+        search = Search(addresses, name=self._name, is_own=self._is_remembered)
         try:
-            while asking:
-                done, _ = await asyncio.wait(asking, return_when=asyncio.FIRST_COMPLETED)
-                for task in [task for task in asking if task in done]:
-                    address = asking.pop(task)
-                    if (description := task.result()) is not None:
-                        answers[address] = description
-                if any(addresses_of(one).issuperset(asking.values()) for one in answers.values()):
-                    break
-            return one_cluster(answers) if answers else None
-        finally:
-            for task in asking:
-                task.cancel()
+            found = await search.run(self._ask)
+        except Refusal:
+            if (remembered := await self._at_last_addresses(addresses)) is not None:
+                return remembered
+            if not search.strangers or search.has_candidates or len(search.strangers) == len(search.hosts):
+                raise
+            # A silent host may still turn out to have the name.
+            self.problems.update({host: f"it belongs to {cluster}" for host, cluster in search.strangers.items()})
+            return None
+        if found is not None and self._is_remembered(found):
+            return found
+        return await self._at_last_addresses(addresses) if found is None else await self._instead_of(found, addresses)
+
+    async def _instead_of(self, found: pb.ClusterDescription, addresses: Sequence[str]) -> pb.ClusterDescription:
+        """A cluster with another derived id is the user's choice, so it stays."""
+        is_recreated = self._remembered is not None and found.cluster == self._remembered.cluster.cluster
+        return (await self._at_last_addresses(addresses) if is_recreated else None) or found
+
+    async def _at_last_addresses(self, asked: Sequence[str]) -> pb.ClusterDescription | None:
+        others = [one for one in (self._remembered.addresses if self._remembered else ()) if one not in asked]
+        found = await asyncio.gather(*map(self._ask, others))
+        return next((one for one in found if one is not None and self._is_remembered(one)), None)
+
+    def _is_remembered(self, description: pb.ClusterDescription) -> bool:
+        is_named = self._name in ("", description.name)
+        return is_named and self._remembered is not None and self._remembered.is_described_by(description)
 
     async def _ask(self, address: str) -> pb.ClusterDescription | None:
         try:
@@ -235,9 +250,16 @@ def _members(description: pb.ClusterDescription) -> list[pb.NodeDescription]:
 
 
 class WatchStreams:
-    """A client's announcement streams, one per node."""
+    """A client's announcement streams, one per node.
 
-    def __init__(self, network: Network, cluster: Cluster, routes: Routes, name: str) -> None:
+    While all of them are broken, `discovery` looks for the cluster, whose servers may have restarted elsewhere.
+    """
+
+    def __init__(
+        self, network: Network, cluster: Cluster, routes: Routes, name: str, discovery: Discovery | None = None
+    ) -> None:
+        self._discovery = discovery
+        self._is_searching = False
         self._network = network
         self._cluster = cluster
         self._routes = routes
@@ -308,10 +330,22 @@ class WatchStreams:
             self._broken[node.node] = shown(problem)
             # Forget the node's zone. If the node still has a zone, it reports that zone again on the next stream.
             self._cluster.set_zone(node.address, "")
+            if self._discovery is not None and self._is_lost() and not self._is_searching:
+                self._is_searching = True
+                self._keep(asyncio.create_task(self._search(self._discovery)))
             if announced:
                 self._lost.set()
                 self._lost = asyncio.Event()
             await self._pause(backoff, later_ms)
+
+    def _is_lost(self) -> bool:
+        return self._cluster.nodes.keys() <= self._broken.keys()
+
+    async def _search(self, discovery: Discovery) -> None:
+        await asyncio.sleep(SEARCH_S)
+        if self._is_lost() and (found := await discovery.again()) is not None and self._cluster.learn(found):
+            self.start()
+        self._is_searching = False
 
     async def _pause(self, backoff: Backoff, later_ms: int) -> None:
         """Wait before reconnecting to a node.

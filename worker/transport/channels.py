@@ -9,14 +9,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Any
 
 import grpc
 import grpc.aio
 
 from paramserver.common.errors import ERROR_METADATA_KEY, Refusal
-from paramserver.net import lanes, tls_problems
+from paramserver.net import hosts, lanes, tls_problems
 from paramserver.net.channels import open_async_channel
 from paramserver.net.identity import Metadata
 from paramserver.net.tls import Certificates
@@ -143,6 +143,9 @@ class GrpcNetwork:
             raise refusal_of(error) from None
         finally:
             call.cancel()
+
+    def hosts(self, addresses: Sequence[str]) -> list[str]:
+        return hosts.expanded(addresses)
 
     def reachable(self, address: str) -> bool:
         channel = self._channels.get(address)

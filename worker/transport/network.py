@@ -6,7 +6,7 @@ the server sent. The interface exposes no gRPC types. The callers choose the ser
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Callable, Sequence
 from enum import StrEnum
 from typing import Any, Protocol, runtime_checkable
 
@@ -47,6 +47,14 @@ class LookupLanes(Protocol):
 
     async def lookup_lane(self, address: str, request: Any) -> tuple[Lane, Callable[[], None]] | None:
         """Return a lane and a function that cancels the call behind it, or None if the server provides no lane."""
+
+
+@runtime_checkable
+class Names(Protocol):
+    """A network whose addresses can be DNS names with several hosts."""
+
+    def hosts(self, addresses: Sequence[str]) -> list[str]:
+        """Replace each such name with its hosts. This may block."""
 
 
 class Network(Protocol):

@@ -35,12 +35,15 @@ def _init(values: flags.Values) -> int:
 
 INIT = Verb(
     "Found a cluster on servers that wait with --join-cluster. Every listed server must respond, and becomes a "
-    "founder. If one of them already belongs to a cluster, nothing changes.",
+    "founder. If one of them already belongs to a cluster, nothing changes. The command succeeds only once every group "
+    "has a leader, and can be repeated.",
     "example:\n  paramserver cluster init --servers ps.example.com:7101 && paramserver health --wait 60 --servers "
     "ps.example.com:7101\n",
     (
         flags.SERVERS._replace(help="the waiting servers; a DNS name stands for all of its hosts"),
-        Flag("--timeout", "how long to wait for all servers to respond", flags.number(0.1, 86_400), 60.0, "SECONDS"),
+        Flag(
+            "--timeout", "how long to wait for the servers and the leaders", flags.number(0.1, 86_400), 60.0, "SECONDS"
+        ),
         Flag("--json", "print the result as one JSON object"),
     ),
     "cluster init",

@@ -144,7 +144,7 @@ def _check_replace(values: flags.Values, problems: list[str]) -> None:
 def _drain(values: flags.Values) -> int:
     from paramserver.v1 import paramserver_pb2 as pb
 
-    nodes = values["NODE"] or (_node_of(values["data_dir"]),)
+    nodes = values["NODE"] or (_node_of(values),)
     leaders_only, undo = values["leaders_only"], values["undo"]
     if len(nodes) > 1 and not leaders_only and not undo:
         return in_rounds(values, pb.Rebalance(drain=nodes, drain_only=True))
@@ -177,16 +177,27 @@ def _is_drained(values: flags.Values, view: ClusterView, node: int) -> bool:
     return False
 
 
-def _node_of(data_dir: str) -> int:
+def _node_of(values: flags.Values) -> int:
+    """Return the node that has `--data-dir`. A directory's own number may belong to another server or cluster."""
     from paramserver.consensus.storage.errors import StorageError
     from paramserver.consensus.storage.filesystem import ReadOnlyFileSystem
     from paramserver.consensus.storage.identity import read_identity
 
     try:
-        return int(read_identity(ReadOnlyFileSystem(), data_dir)["node"])
+        identity = read_identity(ReadOnlyFileSystem(), values["data_dir"])
     except StorageError as error:
         hint = "pass the --data-dir of a server that has joined the cluster"
         raise codes.CommandError(f"--data-dir: {error}", hint, code=codes.USAGE) from None
+    if identity.get("outdated"):
+        raise codes.CommandError("--data-dir is an outdated copy", "this machine needs no drain", code=codes.REFUSED)
+    record = changes.fetch_view(values).node(identity["node"])
+    if record is None or record.node_uuid != identity["uuid"]:
+        raise codes.CommandError(
+            f"the cluster at --servers has no node with the data directory {identity['uuid']}",
+            "check that --servers leads to this machine's cluster, and that the cluster has not replaced this server",
+            code=codes.REFUSED,
+        )
+    return record.node
 
 
 def _check_drain(values: flags.Values, problems: list[str]) -> None:

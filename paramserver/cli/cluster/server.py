@@ -94,6 +94,8 @@ COMMON = _section(
          "cluster keeps its groups", flags.integer(1, GROUPS_MAX), metavar="N"),
     Flag("--protocol", "consensus protocol, raft or paxos; the same on every node, and permanent",
          flags.choice(*PROTOCOLS), metavar="NAME"),
+    Flag("--cluster-name", "a name by which servers, workers and commands tell this cluster from others; the data "
+         "directory keeps it", flags.name_value, metavar="NAME"),
     Flag("--token", "a name that distinguishes clusters with the same --members; not an access token",
          flags.name_value, metavar="TEXT"),
     Flag("--durability", "acknowledge an update once a majority has synced it to disk (fsync), or has only written it "

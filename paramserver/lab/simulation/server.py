@@ -112,6 +112,7 @@ class SimulatedUnaryClient(UnaryClient):
         *,
         patient: bool = False,
         any_cluster: bool = False,
+        cluster: ClusterIdentity | None = None,
     ) -> Answer:
         name, metadata = method.removeprefix("/paramserver.v1."), () if any_cluster else self._named()
         return answer.FromString(

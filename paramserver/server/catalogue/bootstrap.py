@@ -45,6 +45,12 @@ def cluster_id(members: Mapping[NodeId, str], token: str, groups: int = 0) -> by
     return digest.digest()[:CLUSTER_ID_BYTES]
 
 
+def founding_id(founders: Mapping[NodeId, bytes]) -> bytes:
+    """Return the random id of a cluster that `cluster init` has founded on the data directories with these uuids."""
+    listed = "".join(f"{node}={uuid.hex()}\n" for node, uuid in sorted(founders.items()))
+    return hashlib.sha256(b"paramserver/founders\0" + listed.encode()).digest()[:CLUSTER_ID_BYTES]
+
+
 def groups_for(members: int, servers: int) -> int:
     """Return how many data groups a cluster of `members` nodes needs in order to grow to `servers` nodes.
 

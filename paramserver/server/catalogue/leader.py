@@ -59,7 +59,7 @@ from paramserver.server.catalogue.placement.administration import (
 )
 from paramserver.server.catalogue.placement.facts import Absences
 from paramserver.server.catalogue.placement.healer import Healer
-from paramserver.server.catalogue.placement.moved import Told, find
+from paramserver.server.catalogue.placement.moved import Told, find, recording
 from paramserver.server.catalogue.placement.observations import NodeClient, Survey
 from paramserver.server.catalogue.placement.planning import PlacementPlan
 from paramserver.server.catalogue.placement.records import Reshape
@@ -671,8 +671,8 @@ class CatalogueLeader:
         """Record the new addresses of nodes that were restarted elsewhere."""
         while True:
             await asyncio.sleep(MOVED_CHECK_S)
-            found = await find(self._machine.nodes, *told(), node_client)
-            if found is None:
+            moved = await find(self._machine.nodes, *told(), node_client)
+            if (found := recording(self._machine.nodes, moved)) is None:
                 continue
             try:
                 await self._commit_own(found)

@@ -1,4 +1,4 @@
-"""Asks a cluster for this server's number, at the addresses of `--join-cluster`."""
+"""Finds the cluster behind `--join-cluster`, as a worker would, and asks it for this server's number."""
 
 from __future__ import annotations
 
@@ -9,6 +9,8 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.common.listing import listed
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.net import hosts
+from paramserver.net.identity import ClusterIdentity
+from paramserver.net.one_cluster import Search, identity_of
 from paramserver.server.catalogue.bootstrap import token_digest
 from paramserver.server.config import NodeConfig
 from paramserver.server.rpc.unary_client import UnaryClient
@@ -16,6 +18,7 @@ from paramserver.server.start_errors import CannotStart
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.methods import Method
 
+DESCRIBE_TIMEOUT_S = 1.0
 JOIN_TIMEOUT_S = 4.0
 
 
@@ -29,6 +32,11 @@ class Surroundings:
 
     expand: Callable[[Sequence[str]], list[str]] = hosts.expanded
     tls_problem: Callable[[str], Awaitable[str]] = _no_problem
+
+    async def other_hosts(self, config: NodeConfig) -> list[str]:
+        """Return the hosts of `--join-cluster`, except this server."""
+        found = await asyncio.to_thread(self.expand, config.join_cluster)
+        return [address for address in hosts.by_address(found) if address != config.address]
 
 
 class Application:
@@ -44,10 +52,6 @@ class Application:
         self._obstacles: dict[str, str] = {}
         self._rejecting: set[str] = set()
 
-    async def addresses(self) -> list[str]:
-        found = await asyncio.to_thread(self._surroundings.expand, self._config.join_cluster)
-        return [address for address in found if address != self._config.address]
-
     @property
     def obstacles(self) -> str:
         """Why no server assigned a number in the last round."""
@@ -55,18 +59,50 @@ class Application:
         return listed(found) or "--join-cluster names no other server"
 
     async def submit(self) -> pb.JoinResponse | None:
-        """Ask each server once, and then the servers that they name. Return the assignment, or None.
+        """Make one attempt, and return the assignment or None.
 
         Raises `CannotStart` if the only servers that belong to a cluster reject this one. A single rejection is not
         enough, because another cluster may have taken over one of the addresses.
         """
         self._obstacles, self._rejecting = {}, set()
-        asked, is_welcome = set[str](), False
-        addresses = await self.addresses()
+        addresses = await self._surroundings.other_hosts(self._config)
+        search = Search(addresses, name=self._config.cluster_name, is_own=self._is_listed_in)
+        try:
+            if (described := await search.run(self._describe)) is not None:
+                return await self._apply(search.hosts_of(described), identity_of(described))
+        except Refusal as refusal:
+            self._obstacles = {",".join(self._config.join_cluster): f"{refusal.message}; {refusal.hint}"}
+            return None
+        self._exit_if_rejected()
+        return None
+
+    def _is_listed_in(self, description: pb.ClusterDescription) -> bool:
+        return any(node.node_uuid == self._request.node_uuid for node in description.nodes)
+
+    def _exit_if_rejected(self) -> None:
+        if self._rejecting:
+            raise CannotStart(f"cannot join the cluster: {self._obstacles[min(self._rejecting)]}")
+
+    async def _describe(self, address: str) -> pb.ClusterDescription | None:
+        """Return None unless the server belongs to a cluster with this server's token."""
+        method, request = Method.DESCRIBE_CLUSTER, pb.DescribeClusterRequest()
+        try:
+            found = await self._unary.call(address, method.path, request, pb.ClusterDescription, DESCRIBE_TIMEOUT_S)
+            is_candidate = self._config.cluster_name in ("", found.name)
+            if is_candidate and found.token_digest not in ("", self._request.token_digest):
+                raise Refusal(Reason.WRONG_CLUSTER, "this server's --token differs from the cluster's")
+        except Refusal as refusal:
+            self._obstacles[address] = await self._explain(address, refusal)
+            return None
+        return found
+
+    async def _apply(self, addresses: list[str], cluster: ClusterIdentity) -> pb.JoinResponse | None:
+        """Ask these servers of the cluster, and then the servers that they name."""
+        asked, is_welcome, self._rejecting = set[str](), False, set()
         while addresses:
             asked.update(addresses)
             named: list[str] = []
-            calls = [asyncio.create_task(self._ask(address)) for address in addresses]
+            calls = [asyncio.create_task(self._ask(address, cluster)) for address in addresses]
             try:
                 for call in asyncio.as_completed(calls):
                     if (response := await call) is not None:
@@ -78,14 +114,14 @@ class Application:
                 for task in calls:
                     task.cancel()
             addresses = sorted(set(named) - asked - {self._config.address})
-        if self._rejecting and not is_welcome:
-            raise CannotStart(f"cannot join the cluster: {self._obstacles[min(self._rejecting)]}")
+        if not is_welcome:
+            self._exit_if_rejected()
         return None
 
-    async def _ask(self, address: str) -> pb.JoinResponse | None:
+    async def _ask(self, address: str, cluster: ClusterIdentity) -> pb.JoinResponse | None:
         try:
             response = await self._unary.call(
-                address, Method.JOIN.path, self._request, pb.JoinResponse, JOIN_TIMEOUT_S, any_cluster=True
+                address, Method.JOIN.path, self._request, pb.JoinResponse, JOIN_TIMEOUT_S, cluster=cluster
             )
         except Refusal as refusal:
             self._obstacles[address] = await self._explain(address, refusal)
@@ -96,7 +132,8 @@ class Application:
     async def _explain(self, address: str, refusal: Refusal) -> str:
         if refusal.code == "UNIMPLEMENTED":
             return "it runs an older version, which does not support --join-cluster"
-        if refusal.reason in (Reason.WRONG_CLUSTER, Reason.FORBIDDEN):
+        # With a field, the error means that another cluster has taken the address since it was described.
+        if refusal.reason in (Reason.WRONG_CLUSTER, Reason.FORBIDDEN) and refusal.field not in ("cluster", "folders"):
             self._rejecting.add(address)
             return f"{refusal.message} (reported by {address})"
         if "failed to connect" in refusal.message and (problem := await self._surroundings.tls_problem(address)):

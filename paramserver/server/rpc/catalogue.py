@@ -72,7 +72,11 @@ class CatalogueService:
         zone: str = "",
         members: Callable[[], Mapping[NodeId, NodeRecord]] = dict,
         founding: Callable[[], bytes] = bytes,
+        name: str = "",
+        token_digest: str = "",
     ) -> None:
+        self._name = name
+        self._token_digest = token_digest
         self._leader = leader
         self._machine = machine
         self._groups = groups
@@ -181,6 +185,8 @@ class CatalogueService:
             directory=self._groups.directory,
             zone=self._zone,
             founding=self._founding(),
+            name=self._name,
+            token_digest=self._token_digest,
         )
 
     async def _open_session(self, request: pb.OpenSessionRequest, context: Context) -> pb.OpenSessionResponse:

@@ -70,7 +70,9 @@ class GrpcNodeClient:
         found = await asyncio.gather(*map(self._status_at, asked))
         responses = [(node, status) for node, status in zip(asked, found, strict=True) if status is not None]
         answers = {node.node: status for node, status in responses if status.node_uuid == node.node_uuid}
-        waiting = [status for node, status in responses if node.node not in answers and status.state == WAITING]
+        # A directory that any node is connected to has only changed its address, so nothing may succeed it.
+        present = answers.keys() | {peer for status in answers.values() for peer in _connected_peers(status)}
+        waiting = [status for node, status in responses if node.node not in present and status.state == WAITING]
         observed: dict[GroupId, ObservedGroup] = {}
         for status in answers.values():
             for state in status.groups:

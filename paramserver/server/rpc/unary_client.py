@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 
 from paramserver.common.errors import ERROR_METADATA_KEY, Refusal
 from paramserver.net.channels import Options, open_async_channel
-from paramserver.net.identity import Metadata
+from paramserver.net.identity import ClusterIdentity, Metadata
 
 CHANNELS_MAX = 256
 CHANNEL_OPTIONS = (("grpc.use_local_subchannel_pool", 1),)
@@ -75,15 +75,16 @@ class UnaryClient:
         *,
         patient: bool = False,
         any_cluster: bool = False,
+        cluster: ClusterIdentity | None = None,
     ) -> Answer:
         """Call `method` and return its response, or raise `Refusal`.
 
         With `patient`, wait for a server that is still starting. Otherwise the call fails immediately while the channel
         is backing off after a failed connection. With `any_cluster`, omit the cluster's identity, which lets the caller
-        find out which cluster the server belongs to.
+        find out which cluster the server belongs to. `cluster` names another cluster than the caller's own.
         """
         call: Any = self._channels.to(address).unary_unary(method)
-        metadata = () if any_cluster else self._named()
+        metadata = () if any_cluster else cluster.metadata() if cluster else self._named()
         timeout_s *= self.patience
         try:
             data = await call(request.SerializeToString(), timeout=timeout_s, wait_for_ready=patient, metadata=metadata)

@@ -11,6 +11,7 @@ from paramserver.net import hosts
 V4, V6 = socket.AF_INET, socket.AF_INET6
 RECORDS = {
     "many": [(V4, "10.0.0.2"), (V4, "10.0.0.1"), (V4, "10.0.0.2")],
+    "self": [(V4, "127.0.1.1")],
     "one": [(V4, "10.0.0.1")],
     "dual": [(V6, "fd00::1"), (V4, "10.0.0.1")],
     "many-dual": [(V6, "fd00::2"), (V6, "fd00::1"), (V4, "10.0.0.1"), (V4, "10.0.0.2")],
@@ -31,7 +32,7 @@ def resolve(host: str, port: str, **_: object) -> list[tuple]:
     [
         (["many:7"], ["10.0.0.1:7", "10.0.0.2:7"]),
         (["one:7", "dual:7", "unknown:7"], ["one:7", "dual:7", "unknown:7"]),
-        (["many-dual:7"], ["[fd00::1]:7", "[fd00::2]:7"]),
+        (["many-dual:7"], ["10.0.0.1:7", "10.0.0.2:7", "[fd00::1]:7", "[fd00::2]:7"]),
         (["10.0.0.1:7", "many:7", "many:8"], ["10.0.0.1:7", "10.0.0.2:7", "10.0.0.1:8", "10.0.0.2:8"]),
     ],
 )
@@ -40,6 +41,32 @@ def test_only_a_name_with_several_hosts_is_expanded(
 ) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
     assert hosts.expanded(addresses) == expected
+
+
+def test_a_host_keeps_the_name_that_its_certificate_must_have(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    assert [host.name for host in hosts.expanded(["many:7"])] == ["many", "many"]
+    assert not any(isinstance(host, hosts.Host) for host in hosts.by_address(hosts.expanded(["many:7"])))
+
+
+@pytest.mark.parametrize(
+    ("listen", "peers", "known", "expected"),
+    [
+        ("0.0.0.0:7", ["self:7", "one:7"], [], "10.0.0.9:7"),
+        ("0.0.0.0:7", ["self:7", "unknown:7"], [], ""),
+        ("0.0.0.0:7", ["self:7"], [], "127.0.0.1:7"),
+        ("0.0.0.0:7", ["unknown:7"], ["10.0.0.1:7"], "10.0.0.9:7"),
+        ("[::]:7", ["one:7"], [], "10.0.0.9:7"),
+        ("[::]:7", ["dual:7"], [], "[fd00::9]:7"),
+    ],
+    ids=["own name first", "others unknown", "one machine", "no DNS", "only IPv4", "both versions"],
+)
+def test_the_announced_address(monkeypatch: pytest.MonkeyPatch, listen, peers, known, expected) -> None:
+    """Loopback is announced only if every peer is on this machine, and a member needs no DNS."""
+    routes = {"127.0.1.1": "127.0.0.1", "10.0.0.1": "10.0.0.9", "fd00::1": "fd00::9"}
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    monkeypatch.setattr(hosts, "_route_to", routes.get)
+    assert hosts.own_address(listen, peers, known) == expected
 
 
 def test_an_invalid_name_stays() -> None:
@@ -51,7 +78,7 @@ def test_a_specific_address_is_the_servers_own(listen: str) -> None:
     assert hosts.own_address(listen, []) == listen
 
 
-def test_a_wildcard_becomes_the_address_of_the_first_usable_route() -> None:
+def test_a_wildcard_becomes_the_address_of_a_real_route() -> None:
     unusable = f"é{NOT_A_NAME}:9"
-    assert hosts.own_address("0.0.0.0:7", [unusable, "127.0.0.1:9"]) == "127.0.0.1:7"
+    assert hosts.own_address("0.0.0.0:7", ["127.0.0.1:9"]) == "127.0.0.1:7"
     assert hosts.own_address("0.0.0.0:7", [unusable]) == ""

@@ -28,6 +28,7 @@ from paramserver.model.plan import StepPlan
 from paramserver.model.spec import Mode as StoredMode
 from paramserver.model.spec import NonFinite, Reduction
 from paramserver.net.access import Access
+from paramserver.net.one_cluster import stated_name
 from paramserver.net.tls import Tls
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.numerics.tables.spec import TableSpec
@@ -100,14 +101,15 @@ def connect(
     zone: str = "",
     transport: str | None = None,
     tls: Tls | None = None,
+    cluster_name: str | None = None,
     network: Callable[[], Network] = GrpcNetwork,
 ) -> Client:
     """Connect to a cluster.
 
     Args:
         servers: `"host:port,host:port,..."` or a list. One reachable server is enough, because the client discovers the
-            others. If None, the client reads `PARAMSERVER_SERVERS`, and `PARAMSERVER_SESSION` for `session_file`.
-            `paramserver launch` sets both.
+            others. A DNS name stands for all of its hosts. If None, the client reads `PARAMSERVER_SERVERS`, and
+            `PARAMSERVER_SESSION` for `session_file`. `paramserver launch` sets both.
         name: The client's name in status output and errors. The default is the host name and process ID.
         timeout: Seconds, for this call and as the default of later calls. The maximum is one day. If you pass none, a
             call fails only after 30 s in which neither the call nor a recovery of the servers has progressed.
@@ -124,19 +126,21 @@ def connect(
             `"auto"`.
         tls: Certificates for mutual TLS. The default is `PARAMSERVER_TLS_CA`, `PARAMSERVER_TLS_CERT` and
             `PARAMSERVER_TLS_KEY`, or plain text if they are not set.
+        cluster_name: Connect only to servers with this `--cluster-name`. The default is `PARAMSERVER_CLUSTER_NAME`, or
+            any cluster if that is not set.
         network: Replaces the network in tests.
 
     Returns:
         The client, which is also a context manager.
 
     Raises:
-        InvalidArgument: An argument is invalid, or the servers belong to different clusters.
+        InvalidArgument: An argument is invalid, the servers belong to different clusters, or none has the name.
         Unavailable: No server responded in time.
         SessionFileError: The session file cannot be used.
         Forked: This process was forked while its parent had an open client.
     """
     servers, session_file = from_environment(servers, session_file)
-    client = client_of(servers, name, timeout, pull_policy, zone, transport, tls, network)
+    client = client_of(servers, name, timeout, pull_policy, zone, transport, tls, network, cluster_name)
     try:
         client._calls.result(client._start_open(session_file))
     except BaseException:
@@ -154,6 +158,7 @@ def client_of(
     transport: str | None,
     tls: Tls | None,
     network: Callable[[], Network],
+    cluster_name: str | None = None,
 ) -> Client:
     """Create a client that has not connected yet. Raises InvalidArgument."""
     if network is GrpcNetwork:
@@ -163,8 +168,18 @@ def client_of(
     policy = checked_policy(pull_policy, zone)
     if name is not None:
         check_name("name", name)
+    if wanted := stated_name() if cluster_name is None else cluster_name:
+        check_name("cluster_name", wanted)
     check_descriptors()
-    return Client(addresses, name=name or default_name(), timeout=timeout, policy=policy, zone=zone, network=network)
+    return Client(
+        addresses,
+        name=name or default_name(),
+        timeout=timeout,
+        policy=policy,
+        zone=zone,
+        network=network,
+        cluster_name=wanted,
+    )
 
 
 def budget_of(client: Client, timeout: float | None, what: str) -> Budget:
@@ -206,8 +221,10 @@ class Client(ClientLocks, ModelAdmin):
         policy: PullPolicy,
         zone: str,
         network: Callable[[], Network],
+        cluster_name: str = "",
     ) -> None:
         self.name = name
+        self._cluster_name = cluster_name
         self._servers = servers
         terminal.install()
         self._calls = self._new_calls(timeout)
@@ -221,6 +238,7 @@ class Client(ClientLocks, ModelAdmin):
         self._zone = zone
         self._network: Network
         self._cluster: Cluster
+        self._discovery: Discovery | None = None
         self._problems: dict[str, str] = {}
         self._routes = Routes()
         self._calls.recovery = RecoveryWatch(self._watched, self._calls.clock, closed=self._routes.closed)
@@ -286,13 +304,15 @@ class Client(ClientLocks, ModelAdmin):
 
     async def _discover(self, remembered: sessions.Remembered | None = None) -> None:
         self._network = self._make_network()
-        discovery = Discovery(self._network, self._servers, patience_s=self.timeout / 2, remembered=remembered)
-        self._problems = discovery.problems
+        discovery = Discovery(
+            self._network, self._servers, patience_s=self.timeout / 2, remembered=remembered, name=self._cluster_name
+        )
+        self._discovery, self._problems = discovery, discovery.problems
         self._cluster = await discovery.run(self._routes)
         self._network = ClusterNetwork(self._network, self._cluster)
 
     async def _start(self, session: sessions.Session) -> None:
-        self._watchers = WatchStreams(self._network, self._cluster, self._routes, self.name)
+        self._watchers = WatchStreams(self._network, self._cluster, self._routes, self.name, self._discovery)
         self._watchers.start()
         self._replicas = ReplicaChooser(
             self._policy,

@@ -11,6 +11,7 @@ from paramserver.lab.simulation.stories.stage import MEMBERS, Stage
 from paramserver.lab.simulation.stories.truth import Volume
 from paramserver.lab.simulation.unattended.machines import Machine
 from paramserver.lab.simulation.unattended.programs import SECOND_US
+from paramserver.lab.simulation.unattended.server import Server
 
 T = TypeVar("T")
 DAY_S = 24 * 3600
@@ -83,13 +84,18 @@ class Accidents(Scene):
         self._start(volumes[1:], among=homes)
 
     def _start(self, volumes: Sequence[Volume], among: Sequence[Machine] = ()) -> None:
-        moves, listed = self.random.random() < 0.5, self.random.random() < 0.9
+        # A server with `--members` has no name to ask, so only one of them may move at a time.
+        has_members = any(volume.number for volume in volumes)
+        moves = self.random.random() < (0.2 * (len(volumes) == 1) if has_members else 0.5)
+        listed = self.random.random() < 0.9
         for volume in volumes:
-            if free := [one for one in among if not one.running] or self._free():
-                keeps = volume.home in free and (not moves or bool(volume.number))
-                if keeps or not volume.number:
-                    home = volume.home if keeps and volume.home else self.random.choice(free)
-                    self.stage.start(self.site, home, volume, listed=listed)
+            free = [one for one in among if not one.running] or self._free()
+            if volume.number:  # `--members` cannot give two founders one address.
+                free = [one for one in free if one.node == volume.number or one.node not in MEMBERS]
+            if volume.home in free and volume.home is not None and not moves:
+                self.stage.start(self.site, volume.home, volume, listed=listed)
+            elif free and (moves or not volume.number):
+                self.stage.start(self.site, self.random.choice(free), volume, listed=listed)
 
     def pause(self) -> None:
         seconds = self.random.choice(PAUSES_S)
@@ -122,8 +128,8 @@ class Accidents(Scene):
             if original and original.home and (volume.number or (volume.runs != original.runs and self.often())):
                 stage.stop(original.home)
             elif original and stage.is_calm() and len(servers) > 1:
-                node = servers[original].config.node
-                if all(node in server.transport.connected for one, server in servers.items() if one is not original):
+                server, peers = servers[original], [peer for one, peer in servers.items() if one is not original]
+                if all(_hears(server, peer) and _hears(peer, server) for peer in peers):
                     truth.exposed_clones.add(volume)
             self._start([volume])
 
@@ -174,3 +180,7 @@ class Accidents(Scene):
         self.stage.tell(f"the clocks at the addresses {sorted(one.node for one in machines)} are off by {days} days")
         for machine in machines:
             machine.clock_offset_s = days * DAY_S
+
+
+def _hears(server: Server, peer: Server) -> bool:
+    return peer.config.node in server.transport.connected

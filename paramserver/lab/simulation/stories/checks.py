@@ -86,7 +86,7 @@ class Checks:
                 answers.append(read_node(server.parts.admin.status_now(pb.StatusRequest(brief=True))))
             else:
                 answers.append(UnreachableNode(node.address, "down", node.node))
-        return judge(answers, self._stage.groups)
+        return judge(answers, self._stage.groups, self._truth.clusters[key].placement.nodes)
 
     def leader(self, key: bytes, group: GroupId) -> Server | None:
         """Return the server that leads the group in the highest term."""

@@ -58,7 +58,7 @@ class Ending:
                 self._stage.stop(machine)
 
     def _address(self, wanted: Machine | None = None) -> Machine | None:
-        """Return an address that is free, if necessary at the cost of the other site or of a server without a cluster."""
+        """Return a free address, if necessary at the cost of the other site or of a server without a cluster."""
         stage = self._stage
         waiting = [one for one in stage.running(self._site) if not self._truth.mounted[one].cluster]
         usable = [*stage.free(), *stage.running(stage.sites[OTHER]), *waiting]
@@ -98,6 +98,9 @@ class Ending:
         for machine in stage.running(stage.sites[OTHER]):
             if truth.mounted[machine].cluster == key:  # It has the wrong site's flags.
                 stage.stop(machine)
+        for volume in volumes:
+            if volume.number and volume.home and volume.home.node != volume.number and volume in truth.servers():
+                stage.stop(volume.home)  # Its peers may know only the address in their `--members`.
         for volume in sorted(volumes, key=lambda one: not one.number):
             if volume.replicas and volume not in truth.servers():
                 if (machine := self._address(stage.nodes.get(volume.number))) is None:

@@ -102,10 +102,10 @@ UNDISTURBED = 0.8
 
 
 def draw_story_case(seed: int, *, nodes: int | None = None) -> Case:
-    """Return the seed's settings. `nodes` is ignored, because the story decides how many servers run."""
+    """Return the seed's settings. `nodes` has no effect, because the story decides how many servers run."""
     groups = stream(seed, "story case").choice((1, 1, 2))
     profile = Profile(delay_us=(MS, 8 * MS), sync_us=(MS, 4 * MS))
-    return replace(draw_unattended_case(seed), nodes=ADDRESSES, groups=groups, profile=profile)
+    return replace(draw_unattended_case(seed, nodes=nodes), nodes=ADDRESSES, groups=groups, profile=profile)
 
 
 def draw_story(seed: int) -> Story:
@@ -140,10 +140,11 @@ def _founding(source: random.Random, site: str, founders: Who) -> list[Event]:
 
 
 def _growth(source: random.Random, *, has_members: bool) -> list[Event]:
-    """Add spares. Some clusters with `--members` then outlive their founders."""
-    if has_members and source.random() < 0.3:
-        spares = _event(source, Kind.START_EMPTY, who=Who.THREE, pause_s=1.5)
-        return [spares, _event(source, Kind.LEAVE, who=Who.FOUNDERS, pause_s=4)]
+    """Add spares. Some clusters then shrink again, and those with `--members` outlive their founders."""
+    if source.random() < (0.3 if has_members else 0.1):
+        spares = _event(source, Kind.START_EMPTY, who=Who.THREE, pause_s=3)
+        who = Who.FOUNDERS if has_members else source.choice((Who.TWO, Who.THREE))
+        return [spares, _event(source, Kind.LEAVE, who=who, pause_s=source.choice((1, 6.1, 6.1)))]
     return [_event(source, Kind.START_EMPTY, pause_s=0.6) for _ in range(source.choice((0, 0, 1, 1, 2)))]
 
 

@@ -16,25 +16,30 @@ from paramserver.admin.requests import AdminError
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.lab.simulation.stories.accidents import Scene
+from paramserver.lab.simulation.stories.checks import Checks
 from paramserver.lab.simulation.stories.stage import Site, Stage
 from paramserver.lab.simulation.unattended.clients import SimulatedAdmin, SimulatedClient
 from paramserver.lab.simulation.unattended.machines import Machine
 from paramserver.lab.simulation.unattended.programs import Program, sleep
 from paramserver.lab.simulation.unattended.server import Server
+from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
 from paramserver.server.catalogue.state import NodeState
+from paramserver.server.observe.health import OK
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.errors import ParameterServerError
 
 TIMEOUT_S = 3.0
 INIT_TIMEOUT_S = 6.0
 RANKS, BLOCK_ELEMENTS = 32, 1024
-NOTICES_S = (0.1, 0.5, 1.5, 3.5, 3.5)
+ENOUGH_NOTICE_S = 6
+NOTICES_S = (0.1, 0.5, 1, 2, 3.5, ENOUGH_NOTICE_S, ENOUGH_NOTICE_S)
 
 
 class People:
     """`root` is a real directory for the workers' session files."""
 
-    def __init__(self, stage: Stage, root: Path) -> None:
+    def __init__(self, stage: Stage, checks: Checks, root: Path) -> None:
+        self._checks = checks
         self._stage, self._truth, self._root = stage, stage.truth, root
         self.programs: list[Program] = []
         self._clients: list[SimulatedClient] = []
@@ -57,8 +62,10 @@ class People:
         self.programs.append(Program(self._stage.scheduler, name, run))
 
     @contextlib.contextmanager
-    def _client(self, site: Site) -> Iterator[SimulatedClient]:
-        self._clients.append(client := SimulatedClient(self._stage, f"client {len(self._clients)}", [site.address]))
+    def client(self, site: Site) -> Iterator[SimulatedClient]:
+        self._clients.append(
+            client := SimulatedClient(self._stage, f"client {len(self._clients)}", [site.address], site.cluster_name)
+        )
         client.timeout = TIMEOUT_S
         yield client
         client.kill()
@@ -72,7 +79,7 @@ class People:
 
     def found(self, site: Site, timeout_s: float = INIT_TIMEOUT_S) -> str:
         """Run `cluster init`, and return its error."""
-        with self._client(site) as client:
+        with self.client(site) as client:
             admin = SimulatedAdmin(client, [site.address])
             admin.timeout_s = timeout_s
             try:
@@ -81,17 +88,16 @@ class People:
                 return error.cause
         self._truth.watch()
         self._stage.counts["clusters founded by init"] += bool(made.members)
-        if not all((made.cluster, group) in self._stage.led for group in self._stage.groups):
+        led = [len(one.configurations) for one in self._truth.clusters.values() if one.printed_id == made.cluster]
+        if len(self._stage.groups) not in led:
             raise Violated("no false pass: cluster init succeeded, although a group has never had a leader")
         return ""
 
-    def _ask(
-        self, site: Site, what: str, servers: list[Server], request: Callable[[NodeId], pb.ReshapeRequest]
-    ) -> None:
+    def ask(self, site: Site, what: str, servers: list[Server], request: Callable[[NodeId], pb.ReshapeRequest]) -> None:
         """Send a request about each server at once."""
 
         def send(node: NodeId) -> None:
-            with self._client(site) as client, contextlib.suppress(AdminError):
+            with self.client(site) as client, contextlib.suppress(AdminError):
                 admin = SimulatedAdmin(client, [site.address])
                 admin.timeout_s = TIMEOUT_S
                 admin.change(request(node))
@@ -103,40 +109,58 @@ class People:
 
     def drain(self, scene: Scene, machines: list[Machine] | None = None) -> None:
         servers = _servers(scene.victims() if machines is None else machines)
-        self._ask(scene.site, "drain", servers, lambda node: pb.ReshapeRequest(drain=pb.DrainNode(node=node)))
+        self.ask(scene.site, "drain", servers, lambda node: pb.ReshapeRequest(drain=pb.DrainNode(node=node)))
 
     def leave(self, scene: Scene) -> None:
         """Drain machines at once, and take them away with their volumes when their notice ends."""
         machines, notice_s = scene.victims(), scene.random.choice(NOTICES_S)
         lives = [machine.life for machine in machines]
+        had_room, upsets = self._has_room_without(scene.site, machines), self._stage.upsets
         self.drain(scene, machines)
 
         def take_away() -> None:
             sleep(notice_s)
+            if had_room and notice_s >= ENOUGH_NOTICE_S and self._stage.upsets == upsets:
+                self._stage.counts["machines that left in time"] += len(machines)
+                if any(machine.handles for machine in machines):
+                    raise Violated("no harm: a machine still has a replica after enough notice")
             for machine, life in zip(machines, lives, strict=True):
                 if machine.life == life:
                     self._truth.lose(self._stage.stop(machine))
 
         self.begin("notice", take_away)
 
+    def _has_room_without(self, site: Site, leaving: list[Machine]) -> bool:
+        """Return whether the site is one flawless cluster, of which three active servers stay."""
+        stage, running = self._stage, self._stage.running(site)
+        keys, servers = {self._truth.mounted[machine].cluster for machine in running}, _servers(running)
+        is_idle = all(program.finished for program in self.programs) and stage.is_calm()
+        if len(keys) != 1 or not all(keys) or not is_idle or not site.resolves or set(site.hosts) != set(running):
+            return False
+        is_whole = len(servers) == len(running) and all(
+            len(one.transport.connected) == len(running) - 1 for one in servers
+        )
+        staying = [one for one in _servers([one for one in running if one not in leaving]) if _is_active(one)]
+        return is_whole and len(staying) >= DATA_REPLICAS and self._checks.health(keys.pop()).level == OK
+
     def maintenance(self, scene: Scene) -> None:
         def request(node: NodeId) -> pb.ReshapeRequest:
             return pb.ReshapeRequest(drain=pb.DrainNode(node=node, leaders_only=True))
 
-        self._ask(scene.site, "maintenance", _servers(scene.victims()[:1]), request)
+        self.ask(scene.site, "maintenance", _servers(scene.victims()[:1]), request)
 
     def undo(self, scene: Scene) -> None:
         def request(node: NodeId) -> pb.ReshapeRequest:
             return pb.ReshapeRequest(drain=pb.DrainNode(node=node, undo=True))
 
         servers = [server for server in _servers(self._stage.running(scene.site)) if not _is_active(server)]
-        self._ask(scene.site, "undo", scene.some(servers), request)
+        self.ask(scene.site, "undo", scene.some(servers), request)
 
     def remove(self, scene: Scene) -> None:
         def request(node: NodeId) -> pb.ReshapeRequest:
             return pb.ReshapeRequest(remove=pb.RemoveNode(node=node))
 
-        self._ask(scene.site, "removal", _servers(scene.victims()), request)
+        self.ask(scene.site, "removal", _servers(scene.victims()), request)
 
     # --- workers
 
@@ -148,7 +172,7 @@ class People:
         has_session = source is not None and source.random() < 0.4 and site not in self._with_session
         self._stage.tell(f"{site.name}: a worker starts" + " with its session file" * has_session)
         self._with_session |= {site} if has_session else set()
-        with self._client(site) as client:
+        with self.client(site) as client:
             try:
                 self._count(client, self._connect(site, client, has_session=has_session))
                 problem = ""
@@ -171,6 +195,10 @@ class People:
             return key
         if has_session:
             self._sessions[site] = key
+        if site.cluster_name:
+            if self._truth.clusters[key].site != site.name:
+                raise Violated("no confusion: a worker with a cluster name has reached another cluster")
+            steady = {(server, cluster) for server, cluster in steady if server.disk.identity.name == site.cluster_name}
         own = sum(cluster == key for _, cluster in steady)
         if own < len(steady) and 2 * own <= len(site.hosts):
             raise Violated("no confusion: a worker's name leads to two clusters, and it got no error")

@@ -29,20 +29,25 @@ STORY_STATES = (
     *("clusters founded by init", "foundings repeated", "clusters healed", "majorities destroyed", "rollbacks"),
     *("directories found outdated", "directories set aside", "directories excluded", "strict health passed"),
     *("voters moved", "voters rebuilt", "accepted: drain", "accepted: undo", "accepted: removal"),
+    "machines that left in time",
 )
 """The counters that a sweep must reach."""
 
 
-def run_story_case(case: Case, story: Story | None = None) -> Report:
-    """Play a story, or else the seed's own. The report's plan tells what happened."""
+def run_story_case(
+    case: Case, story: Story | None = None, script: Callable[[Stage, People], None] = lambda *_: None
+) -> Report:
+    """Play a story, or else the seed's own, and then a written `script`. The report's plan tells what happened."""
     with tempfile.TemporaryDirectory(prefix="paramserver-sim-") as directory:
-        return _Performance(case, story or draw_story(case.seed), Path(directory)).run()
+        return _Performance(case, story or draw_story(case.seed), Path(directory), script).run()
 
 
 class _Performance:
-    def __init__(self, case: Case, story: Story, root: Path) -> None:
+    def __init__(self, case: Case, story: Story, root: Path, script: Callable[[Stage, People], None]) -> None:
+        self._script = script
         self._stage = stage = Stage(case, story)
-        self._people, self._checks = People(stage, root), Checks(stage)
+        self._checks = Checks(stage)
+        self._people = People(stage, self._checks, root)
 
     def run(self) -> Report:
         stage, truth, failure = self._stage, self._stage.truth, ""
@@ -84,6 +89,7 @@ class _Performance:
                 sleep(event.pause_s)
                 self._checks.watch()
             self._checks.check_health()
+        self._script(self._stage, self._people)
         self._stage.truth.exposed_clones.clear()
         Ending(self._stage, self._people, self._checks).play()
 
@@ -115,6 +121,7 @@ class _Performance:
         }
         if event.kind not in HARMLESS:
             stage.truth.exposed_clones.clear()
+        stage.upsets += event.kind not in (Kind.COPY, Kind.SET_CLOCK, Kind.WORK)
         stage.faults[event.kind.name.lower()] += 1
         stage.counts[event.kind.name.lower()] += 1
         actions[event.kind]()

@@ -48,6 +48,8 @@ class Stage(Pool):
         self.truth = Truth(self)
         self.script: list[str] = []
         """What has happened, for a person to read."""
+        self.upsets = 0
+        """The number of events so far that may disturb a drain."""
         self.cuts: list[tuple[NodeId, NodeId]] = []
         self._flags = NodeConfig(
             data_dir=DATA_DIRECTORY,
@@ -57,8 +59,6 @@ class Stage(Pool):
             lease_ms=LEASE_MS,
             segment_bytes=SEGMENT_BYTES,
         )
-        self.led: set[tuple[str, GroupId]] = set()
-        """The groups that have had a leader, each with the cluster's id as `cluster init` prints it."""
         self._site_of: dict[Machine, Site] = {}
         self._restarts: dict[Machine, int] = {}
         for number in range(1, ADDRESSES + 1):
@@ -100,9 +100,11 @@ class Stage(Pool):
             is_member = self.has_members(site) and machine.node in MEMBERS
             volume = self.truth.add_volume(site.name, machine.filesystem, machine.node * is_member)
         machine.mount(volume.filesystem)
-        flags = replace(self._flags, machine=volume.name)
+        flags = replace(self._flags, machine=volume.name, cluster_name=site.cluster_name)
         if volume.number and self.has_members(site):
-            machine.config = replace(flags, node=volume.number, members=MEMBERS)
+            machine.config = replace(
+                flags, node=volume.number, members={**MEMBERS, volume.number: address_of(machine.node)}
+            )
         else:
             machine.config = replace(flags, join_cluster=(site.address,), listen=address_of(machine.node))
         if listed and machine not in site.hosts:
@@ -156,5 +158,4 @@ class Stage(Pool):
         self.truth.sets_aside(machine)
 
     def leading(self, server: Server, group: GroupId, term: int) -> None:
-        self.led.add((server.disk.identity.cluster.hex(), group))
         self.truth.leading(server, group, term)

@@ -53,6 +53,8 @@ class Volume:
 @dataclass
 class Cluster:
     site: str
+    printed_id: str
+    """The id that commands print, which two clusters may share."""
     configurations: dict[GroupId, list[Configuration]] = field(default_factory=dict)
     """For each group, its last configuration that is known to be committed, and any later ones."""
     placement: Placement = field(default_factory=Placement)
@@ -128,7 +130,13 @@ class Truth:
         volume = self.mounted[machine]
         if (cluster := self.clusters.get(volume.cluster)) is None or volume.original is not None:
             return
-        if cluster.acknowledged and volume.replicas and _lists(cluster.placement, volume.uuid):
+        assert machine.server is not None
+        cores = (handle.status().core for handle in machine.server.runtime.groups.values())
+        if (
+            cluster.acknowledged
+            and any(core is None or core.last_index for core in cores)
+            and _lists(cluster.placement, volume.uuid)
+        ):
             raise Violated("no harm: a member of a cluster with a model has given up its directory")
         cluster.excluded.add(volume.uuid)
 
@@ -152,7 +160,9 @@ class Truth:
         for volume, server in servers.items():
             self._watch_handshakes(volume, server, servers)
             if volume.cluster:
-                self._watch_leader(volume, server, self.clusters.setdefault(volume.cluster, Cluster(volume.site)))
+                if volume.cluster not in self.clusters:
+                    self.clusters[volume.cluster] = Cluster(volume.site, server.disk.identity.cluster.hex())
+                self._watch_leader(volume, server, self.clusters[volume.cluster])
 
     def _note(self, volume: Volume, server: Server) -> None:
         identity = server.disk.identity

@@ -11,12 +11,14 @@ from typing import Any, TypeVar
 
 from paramserver.admin import status
 from paramserver.admin.requests import Admin
+from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import GroupId
 from paramserver.consensus.simulation.schedule import Scheduler, stream
 from paramserver.lab.simulation.calls import Call, Caller, SimulatedNetwork, SimulatedPushStream
 from paramserver.lab.simulation.unattended.loop import threadless_loop
 from paramserver.lab.simulation.unattended.pool import Pool
 from paramserver.lab.simulation.unattended.programs import VirtualTime, current_program
+from paramserver.net.one_cluster import Search
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import PushFrame
 from paramserver.wire.methods import Method
@@ -92,6 +94,10 @@ class _PushStream(SimulatedPushStream):
 class _Network(SimulatedNetwork):
     muted_group: GroupId | None = None
 
+    def __init__(self, caller: Caller, world: Pool) -> None:
+        super().__init__(caller)
+        self.hosts = world.resolve
+
     def push(self, address: str, method: PushMethod) -> SimulatedPushStream:
         return _PushStream(Call(self._caller, self._caller.find(address), method, None, self.metadata()), self)
 
@@ -99,7 +105,7 @@ class _Network(SimulatedNetwork):
 class SimulatedClient(Client):
     """A client whose random session id depends only on its name."""
 
-    def __init__(self, world: Pool, name: str, servers: Sequence[str]) -> None:
+    def __init__(self, world: Pool, name: str, servers: Sequence[str], cluster_name: str = "") -> None:
         self.world = world
         self.clock = VirtualTime(world.scheduler)
         self._thread = _Thread(world.scheduler)
@@ -108,7 +114,7 @@ class SimulatedClient(Client):
         self.caller = Caller(
             world, name, source, later=self._thread.later, service=world.service, keep=world.line, find=world.machine_at
         )
-        self._simulated_network = _Network(self.caller)
+        self._simulated_network = _Network(self.caller, world)
         super().__init__(
             servers,
             name=name,
@@ -116,6 +122,7 @@ class SimulatedClient(Client):
             policy=PullPolicy.LEAST_OUTSTANDING,
             zone="",
             network=lambda: self._simulated_network,
+            cluster_name=cluster_name,
         )
         self._forget()  # The interpreter must not close this client when it exits.
 
@@ -155,7 +162,7 @@ class SimulatedAdmin(Admin):
     """Makes its calls from the client's process."""
 
     def __init__(self, client: SimulatedClient, servers: Sequence[str]) -> None:
-        super().__init__(servers, clock=client.clock)
+        super().__init__(servers, clock=client.clock, cluster_name=client._cluster_name)
         self._through = client
         self._client, self._secret = (
             random.Random(f"admin {client.name}").randbytes(len(self._client)),
@@ -170,8 +177,15 @@ class SimulatedAdmin(Admin):
         request = pb.StatusRequest(blocks=True, model=model)
         return [status.read_node(self._call(one, Method.STATUS, request, status.ASK_TIMEOUT_S)) for one in servers]
 
-    def _identity(self) -> None:
-        """Return no identity, so that `Admin` requests it with an ordinary call."""
+    def describe(self) -> pb.ClusterDescription | None:
+        async def ask(address: str) -> pb.ClusterDescription | None:
+            with contextlib.suppress(Refusal):
+                caller = self._through.caller
+                data = await caller.unary(caller.find(address), Method.DESCRIBE_CLUSTER, b"", status.ASK_TIMEOUT_S)
+                return pb.ClusterDescription.FromString(data)
+            return None
+
+        return self._through.run(Search(self.hosts(), name=self.cluster_name).run(ask))
 
     def _call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
         metadata = () if self._cluster is None else self._cluster.metadata()

@@ -97,7 +97,7 @@ class Machine(SimulatedHost):
         config = self.config
         if config.join_cluster:
             if not has_number and lobby.needs_number(config, self.filesystem):
-                return Applicant(self._world, self, config, self.unix_time_s)
+                return Applicant(self._world, self, config, self.unix_time_s, self.features)
             config = lobby.numbered(config, self.filesystem)
         return Server(self._world, self, config, self.unix_time_s, features=self.features, memory=self.memory)
 

@@ -16,7 +16,6 @@ from paramserver.consensus.simulation.schedule import MS, Scheduler, stream
 from paramserver.consensus.simulation.threads import SimulatedLogWriter, SimulatedThreads
 from paramserver.consensus.transport.grpc.introduction import Introductions
 from paramserver.consensus.transport.grpc.service import PeerService
-from paramserver.consensus.transport.nodes import LIFE_BYTES
 from paramserver.consensus.transport.sockets.wire import Origin
 from paramserver.lab.simulation.calls import Caller, Service
 from paramserver.lab.simulation.line import Hosts, Line
@@ -101,10 +100,25 @@ class Process:
 class Applicant(Process):
     """A server with `--join-cluster` that has no number yet."""
 
-    def __init__(self, world: Environment, host: SimulatedHost, config: NodeConfig, now_s: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        world: Environment,
+        host: SimulatedHost,
+        config: NodeConfig,
+        now_s: Callable[[], float],
+        features: dict[str, bytes],
+    ) -> None:
         super().__init__(world, host)
         host.filesystem.mkdir(config.data_dir)
-        self._lobby = lobby.Lobby(config, host.filesystem, self._unary(), self._surroundings, self.random_bytes)
+        self._lobby = lobby.Lobby(
+            config,
+            host.filesystem,
+            self._unary(),
+            self._surroundings,
+            features=features,
+            now_s=now_s,
+            random_bytes=self.random_bytes,
+        )
         self.service = Service(self.loop, self._lobby.handlers())
 
     async def run(self) -> None:
@@ -136,7 +150,7 @@ class Server(Process):
             incarnation=incarnation,
             members=disk.listed.addresses,
             known_answers=features,
-            life=self.random_bytes(LIFE_BYTES),
+            life=disk.life,
         )
         introductions.peer_port = 1
         self.transport = HandshakingTransport(
@@ -254,7 +268,7 @@ class Server(Process):
             groups=self.parts.groups,
             introductions=self.transport.introductions,
             removed=lambda: self.parts.hosting.removed,
-            others=self.parts.catalogue_leader.troubles,
+            others=lambda: [*self._member.alarms(), *self.parts.catalogue_leader.troubles()],
         )
 
     async def run(self) -> None:

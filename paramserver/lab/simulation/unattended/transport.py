@@ -23,8 +23,8 @@ from paramserver.consensus.transport.interface import Channel, Envelope, Receive
 from paramserver.consensus.transport.options import TransportOptions
 from paramserver.consensus.transport.sockets.wire import Origin
 from paramserver.consensus.v1 import consensus_pb2 as pb
-from paramserver.lab.simulation.calls import Caller, node_of, unavailable
-from paramserver.net.identity import Metadata
+from paramserver.lab.simulation.calls import Caller, address_of, node_of, unavailable
+from paramserver.net.identity import ClusterIdentity, Metadata
 from paramserver.server.rpc.unary_client import Answer, UnaryClient
 
 log = logging.getLogger("paramserver")
@@ -59,6 +59,7 @@ class MachineCalls(UnaryClient):
         *,
         patient: bool = False,
         any_cluster: bool = False,
+        cluster: ClusterIdentity | None = None,
     ) -> Answer:
         callee, hosts = self._caller.find(address), self._caller.cluster
         # TCP needs both directions.
@@ -69,7 +70,7 @@ class MachineCalls(UnaryClient):
         if not hosts.nodes[callee].running:
             await asyncio.sleep(REFUSAL_S)
             raise unavailable("connection refused")
-        metadata = () if any_cluster else self._named()
+        metadata = () if any_cluster else cluster.metadata() if cluster else self._named()
         return answer.FromString(
             await self._caller.unary(callee, method, request.SerializeToString(), timeout_s, metadata)
         )
@@ -90,6 +91,7 @@ class HandshakingTransport:
         peer_on: Callable[[NodeId], HandshakingTransport | None],
     ) -> None:
         self.introductions = introductions
+        introductions.life_of_connected = self._life_of_connected
         self.connected: set[NodeId] = set()
         self._network = network
         self._machine = machine
@@ -123,16 +125,20 @@ class HandshakingTransport:
     # --- `member.Transport`
 
     def start(self) -> None:
-        self._is_started = True
-        for node in self._addresses:
-            self._dial(node)
+        if not self._is_started:
+            self._is_started = True
+            for node in self._addresses:
+                self._dial(node)
 
     async def admit(self, node: NodeId, address: str, uuid: bytes) -> None:
         known = self.introductions.known(node)
         if (self._addresses.get(node), known) == (address, uuid):
             return
         await self.introductions.admit(node, address, uuid)
-        if self._addresses.get(node) != address or known is not None:
+        at = address_of(self._outgoing[node]) if node in self._outgoing else ""
+        if known == uuid and at and at in (address, self.introductions.addresses.get(node)):
+            self._addresses[node] = address
+        elif self._addresses.get(node) != address or known is not None:
             self._hang_up(node)
             self._addresses[node] = address
             self._dial(node)
@@ -187,15 +193,26 @@ class HandshakingTransport:
 
     async def _introduce(self, node: NodeId, address: str) -> str | None:
         """Return the rejection, "" on success, or None if the handshake did not take place."""
-        request, timeout_s = self.introductions.request(node), OPTIONS.introduce_ms / 1000
         try:
-            response = await self._unary.call(
-                address, f"/{SERVICE}/Introduce", request, pb.IntroduceResponse, timeout_s, any_cluster=True
-            )
+            response = await self._call_introduce(node, address, OPTIONS.introduce_ms / 1000)
             return await self.introductions.handle_response(node, response)
         except (Refusal, StorageFailed):
             self.introductions.handle_silence(node)
             return None
+
+    async def _call_introduce(self, node: NodeId, address: str, timeout_s: float) -> pb.IntroduceResponse:
+        path, request = f"/{SERVICE}/Introduce", self.introductions.request(node)
+        return await self._unary.call(address, path, request, pb.IntroduceResponse, timeout_s, any_cluster=True)
+
+    async def _life_of_connected(self, node: NodeId) -> bytes | None:
+        if node not in self._outgoing:
+            return b""
+        try:
+            return (
+                await self._call_introduce(node, address_of(self._outgoing[node]), OPTIONS.introduce_ms / 2000)
+            ).life
+        except Refusal as refusal:
+            return None if refusal.code == "DEADLINE_EXCEEDED" else b""
 
     def _open_link(self, node: NodeId, machine: NodeId) -> None:
         """Send the hello that opens a connection for frames."""

@@ -13,13 +13,13 @@ from paramserver.server.catalogue.state import NodeRecord
 
 @dataclass(frozen=True, slots=True)
 class Founding:
-    """A cluster's random id, and the Unix time at which it was drawn. `id` is empty until then."""
+    """A cluster's random id, and the Unix time at which it was drawn. `id` is empty until then.
+
+    Only servers of 0.10.0 read the time.
+    """
 
     id: bytes = b""
     time_ms: int = 0
-
-    def is_older_than(self, other: Founding) -> bool:
-        return bool(self.id and other.id) and (self.time_ms, self.id) < (other.time_ms, other.id)
 
 
 @dataclass(frozen=True, slots=True)

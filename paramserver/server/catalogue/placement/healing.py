@@ -25,6 +25,7 @@ from paramserver.server.catalogue.placement import planning
 from paramserver.server.catalogue.placement.absences import Delays
 from paramserver.server.catalogue.placement.balance import Balance, Voters
 from paramserver.server.catalogue.placement.facts import Absences
+from paramserver.server.catalogue.placement.moved import has_lost_address
 from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey
 from paramserver.server.catalogue.placement.planning import PlacementPlan, nodes_of
 from paramserver.server.catalogue.placement.records import HEALING, Placement, Reshape, WantedMove
@@ -155,6 +156,10 @@ class Planner:
     def _is_due(self, node: NodeId, delay_ms: int) -> bool:
         return self._absences.of(node).lagging_ms >= delay_ms and not self._is_protected(node)
 
+    def _replace_ms(self, node: NodeId) -> int:
+        """Another server at a node's address suggests that the node is gone, so it waits only like a wiped one."""
+        return self._delays.rebuild_ms if has_lost_address(self._nodes[node]) else self._delays.replace_ms
+
     # --- groups
 
     def _lagging_in(self, observed: ObservedGroup) -> list[NodeId]:
@@ -165,7 +170,7 @@ class Planner:
         lagging = self._lagging_in(observed)
         if any(self._rebuild(observed, node) for node in lagging):
             return
-        if not (due := [node for node in lagging if self._is_due(node, self._delays.replace_ms)]):
+        if not (due := [node for node in lagging if self._is_due(node, self._replace_ms(node))]):
             return
         # A node that has failed recently may fail again, but even it is better than no replica.
         for targets in (self._targets(observed, steady=True), self._targets(observed, steady=False)):
@@ -279,18 +284,16 @@ class Planner:
     # --- nodes
 
     def _admit(self, node: NodeRecord) -> None:
-        """Accept a wiped server in place of its node. This excludes the old data directory for good."""
+        """Accept a wiped server with `--node` in place of its silent directory, which is then excluded for good."""
         if self._absences.of(node.node).wiped_ms < self._delays.rebuild_ms or self._is_protected(node.node):
             return
         if not self._stopped_groups_on(node.node):
-            # A drain that preceded the end of an automatically joined machine does not apply to its successor.
-            state = NodeState.ACTIVE if node.expires else node.state
             uuid = self._survey.successors[node.node].node_uuid
-            self._record(Kind.ADMIT, node.node, nodes=(replace(node, node_uuid=uuid, state=state),))
+            self._record(Kind.ADMIT, node.node, nodes=(replace(node, node_uuid=uuid),))
 
     def _expire(self, node: NodeRecord) -> None:
         number, survey = node.node, self._survey
-        is_gone = number not in survey.up and number not in survey.successors
+        is_gone = number not in survey.up and not any(number in peers for peers in survey.connected.values())
         if not node.expires or not is_gone or not self._is_due(number, self._delays.expire_ms):
             return
         if number not in planning.hosted(self._placement, survey) and not self._stopped_groups_on(number):
@@ -319,7 +322,7 @@ class Planner:
             reason = f"group {stopped[0]} has no leader"
         elif number in self._reasons:
             reason = self._reasons[number]
-        elif not self._is_due(number, self._delays.replace_ms) and not self._lost[number]:
+        elif not self._is_due(number, self._replace_ms(number)) and not self._lost[number]:
             reason = f"its replicas move only after --heal-after ({self._delays.replace_ms / 1000:g} s)"
         else:
             return ""

@@ -1,13 +1,13 @@
-"""Detects nodes that were restarted at an address that differs from the one in the cluster's metadata.
+"""Keeps the recorded addresses current. An address is only a hint: a node is identified by its data directory.
 
-A new address is recorded only after the node has responded there with its number and the uuid of its data directory.
-The old address is kept while the node still responds there, even if the node reports another address.
+An address is recorded only after a server has responded there with its directory's uuid. Any other node that was
+recorded there has evidently left, so its address becomes unknown until it reports a new one.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeAlias
 
@@ -21,33 +21,55 @@ Told: TypeAlias = "Mapping[NodeId, tuple[bytes, str]]"
 """For each node, the uuid of its data directory and the address that it reports for itself."""
 
 
+def unknown_address(node: NodeId) -> str:
+    """Return what is recorded for a node that has lost its address. Every release reads it as a host that is down."""
+    return f"unknown-{node}.invalid:1"
+
+
+def has_lost_address(node: NodeRecord) -> bool:
+    return node.address == unknown_address(node.node)
+
+
+def with_addresses(nodes: Mapping[NodeId, NodeRecord], records: Sequence[NodeRecord]) -> tuple[NodeRecord, ...]:
+    """Return the records for a `Reshape`, after those of the nodes that lose their addresses to them."""
+    taken = {record.address for record in records}
+    former = [
+        node for _, node in sorted(nodes.items()) if node.address in taken and node.state is not NodeState.REMOVED
+    ]
+    return (*(replace(node, address=unknown_address(node.node)) for node in former), *records)
+
+
 async def find(
     nodes: Mapping[NodeId, NodeRecord], told: Told, sure: Container[NodeId], node_client: NodeClient
-) -> Reshape | None:
-    """Return the command that records the new addresses, or None if no node has moved.
+) -> Told:
+    """Return the nodes that respond at the address that they report, and no longer at their recorded one.
 
     `sure` lists the nodes that have certainly moved. Their old addresses are not checked, because a response there
     would be misleading: if this cluster was started from copied data directories, the original cluster may still
     respond.
     """
-    elsewhere = [
-        (node, told[node.node][1])
-        for node in nodes.values()
-        if node.state is not NodeState.REMOVED and told.get(node.node, (b"", ""))[0] == node.node_uuid
-    ]
-    moved = [(node, address) for node, address in elsewhere if address and address != node.address]
 
-    async def followed(node: NodeRecord, address: str) -> NodeRecord | None:
-        if node.node not in sure and await _answers(node, node.address, node_client):
-            return None
-        return replace(node, address=address) if await _answers(node, address, node_client) else None
+    async def has_moved(node: NodeRecord) -> bool:
+        may_have_stayed = node.node not in sure and not has_lost_address(node)
+        if may_have_stayed and await _answers(node, node.address, node_client):
+            return False
+        return await _answers(node, told[node.node][1], node_client)
 
-    found = [node for node in await asyncio.gather(*(followed(*one) for one in moved)) if node is not None]
-    if not found:
-        return None
-    # Two nodes may have swapped addresses, and addresses must be unique. Each node therefore gets a placeholder first.
-    leaving = [replace(node, address=f"moving-{node.node}:1") for node in found]
-    return Reshape(f"moved: {', '.join(f'{node.node}={node.address}' for node in found)}"[:200], (*leaving, *found))
+    elsewhere = _elsewhere(nodes, told)
+    moved = await asyncio.gather(*map(has_moved, elsewhere))
+    return {node.node: told[node.node] for node, is_moved in zip(elsewhere, moved, strict=True) if is_moved}
+
+
+def recording(nodes: Mapping[NodeId, NodeRecord], moved: Told) -> Reshape | None:
+    """Return the command that records the result of `find` in the current records, or None if nothing changes."""
+    records = [replace(node, address=moved[node.node][1]) for node in _elsewhere(nodes, moved)]
+    why = f"moved: {', '.join(f'{node.node}={node.address}' for node in records)}"[:200]
+    return Reshape(why, with_addresses(nodes, records)) if records else None
+
+
+def _elsewhere(nodes: Mapping[NodeId, NodeRecord], told: Told) -> list[NodeRecord]:
+    members = [node for node in nodes.values() if node.state is not NodeState.REMOVED and node.node in told]
+    return [one for one in members if told[one.node][0] == one.node_uuid and told[one.node][1] not in ("", one.address)]
 
 
 async def _answers(node: NodeRecord, address: str, node_client: NodeClient) -> bool:

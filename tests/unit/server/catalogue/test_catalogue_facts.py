@@ -5,7 +5,7 @@ from pathlib import Path
 
 from paramserver.server.catalogue.commands import CommandEnvelope, RegisterNode
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.placement import joining
+from paramserver.server.catalogue.placement import joining, moved
 from paramserver.server.catalogue.placement.facts import Absence, Absences, ClusterFacts, Founding, NodeFacts
 from paramserver.server.catalogue.placement.records import Reshape
 from paramserver.server.catalogue.state import NodeRecord, NodeState
@@ -39,6 +39,22 @@ def join(cluster, machine):
 def test_a_repeated_request_to_join_gets_the_same_number():
     cluster = FakeCluster(3)
     assert [join(cluster, machine) for machine in (1, 2, 1, 2)] == [4, 5, 4, 5]
+
+
+def test_a_new_directory_at_a_members_address_gets_a_new_number():
+    cluster = FakeCluster(3)
+    former = cluster.placement.nodes[2]
+    number, reshape = joining.assign(cluster.placement, (1, 2, 3), former.address, b"n" * 16)
+    assert (number, cluster.reshape(reshape).ok) == (4, True)
+    assert cluster.placement.nodes[2] == replace(former, address=moved.unknown_address(2))
+
+
+def test_two_nodes_swap_their_addresses_in_one_command():
+    cluster = FakeCluster(3)
+    one, two = cluster.placement.nodes[1], cluster.placement.nodes[2]
+    told = {1: (one.node_uuid, two.address), 2: (two.node_uuid, one.address)}
+    assert cluster.reshape(moved.recording(cluster.placement.nodes, told)).ok
+    assert [cluster.placement.nodes[node].address for node in (1, 2)] == [two.address, one.address]
 
 
 def test_records_stay_bounded_after_a_thousand_replacements():
