@@ -3,11 +3,13 @@
     python -m benchmarks.unattended --out unattended.json
     python -m benchmarks.unattended --mb 1 --faults 3 --protocol paxos
     python -m benchmarks.unattended --scenario zone-loss
+    python -m benchmarks.unattended --addresses 8
 
 Each machine is a network namespace, so the program needs root, iproute2, nftables and dnsmasq. In the scenario
 `replacement`, six servers in three zones are replaced by new machines, and workers are killed too. In `zone-loss`, nine
 servers lose a zone for good, and later one more server. No command changes the cluster after `cluster init`, except
-for the shutdown script of a machine that gets a preemption notice.
+for the shutdown script of a machine that gets a preemption notice. With --addresses, the machines reuse a small pool of
+addresses, and once all restart at other ones.
 
 After each fault, the program measures the time until full redundancy, which includes --heal-after. It exits with 1
 unless redundancy always returned, `health` passes (with --strict while three zones exist), and the final state is
@@ -94,6 +96,8 @@ class Trial:
             job.restart(fault.worker)
         if fault.kind == scenarios.NOTICE:
             record["drained"] = fleet.preempt(*fault.places)
+        elif fault.kind == scenarios.RESTART:
+            fleet.restart_elsewhere()
         else:
             fleet.vanish(fault.places)
             if fault.has_successors:
@@ -134,7 +138,9 @@ def train_on_fleet(options: argparse.Namespace, hosts: Hosts, faults: list[Fault
         environment = stack.enter_context(shared_certificate(work / "certificates", tls=options.tls))
         names = stack.enter_context(contextlib.closing(NameServer(hosts, work)))
         flags = [f"--heal-after={options.heal_after}", f"--protocol={options.protocol}", SEGMENTS]
-        fleet = stack.enter_context(contextlib.closing(Fleet(hosts, names, work, flags, environment)))
+        fleet = stack.enter_context(
+            contextlib.closing(Fleet(hosts, names, work, flags, environment, options.addresses))
+        )
         fleet.found(scenarios.SERVER_COUNTS[options.scenario])
         # Rank 0 has only the DNS name. Rank 1 has only the founders' addresses, and needs its session file later.
         founders = ",".join(one.address for one in fleet.machines.values())
@@ -174,6 +180,7 @@ def parser() -> argparse.ArgumentParser:
     flags.add_argument("--mb", type=float, default=100, help="the size of the dense weights [100]")
     flags.add_argument("--replacements", type=int, default=5, help="how often every machine is replaced [5]")
     flags.add_argument("--faults", type=int, help="end after this many faults instead")
+    flags.add_argument("--addresses", type=int, default=0, metavar="N", help="reuse a pool of N addresses")
     flags.add_argument("--duration", type=float, metavar="SECONDS", help="inject faults for at most this long")
     flags.add_argument("--heal-after", type=int, default=3, metavar="SECONDS", help="the servers' flag [3]")
     flags.add_argument("--protocol", choices=(RAFT, PAXOS), default=RAFT, help=f"[{RAFT}]")
@@ -191,6 +198,10 @@ def main() -> int:
         parser().error("--replacements, --faults and --duration must be at least 1")
     faults = scenarios.plan(options.scenario, options.seed, replacements=options.replacements, faults=options.faults)
     machines = scenarios.SERVER_COUNTS[options.scenario] + sum(len(one.places) for one in faults if one.has_successors)
+    if options.addresses:
+        if options.addresses <= scenarios.SERVER_COUNTS[options.scenario]:
+            parser().error("--addresses must exceed the number of servers")
+        faults, machines = scenarios.with_restart(faults), options.addresses
     if machines > HOSTS_MAX:
         parser().error(f"these faults need {machines} machines, and the limit is {HOSTS_MAX}")
     if options.logs and os.path.exists(options.logs) and os.listdir(options.logs):

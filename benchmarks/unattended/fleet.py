@@ -1,7 +1,8 @@
-"""Emulates an autoscaling group. Each new machine gets a new address, an empty disk and the same command line."""
+"""Emulates an autoscaling group. Each new machine gets a free address, an empty disk and the same command line."""
 
 from __future__ import annotations
 
+import random
 import shutil
 import subprocess
 from collections.abc import Iterable, Mapping, Sequence
@@ -34,12 +35,21 @@ class Machine:
 class Fleet:
     """`machines` maps each occupied place of the group to its current machine. A place keeps its zone.
 
-    `flags` and `environment` apply to every server. Commands use the environment of this process.
+    `flags` and `environment` apply to every server. Commands use the environment of this process. With a `pool`,
+    a machine gets any free one of that many addresses, and otherwise one that was never used.
     """
 
     def __init__(
-        self, hosts: Hosts, names: NameServer, directory: Path, flags: Sequence[str], environment: Mapping[str, str]
+        self,
+        hosts: Hosts,
+        names: NameServer,
+        directory: Path,
+        flags: Sequence[str],
+        environment: Mapping[str, str],
+        pool: int = 0,
     ) -> None:
+        self._pool, self._random = pool, random.Random(pool)
+        self._taken: set[int] = set()
         self._hosts, self._names, self._directory = hosts, names, directory
         self._flags, self._environment = flags, environment
         self._launched = 0
@@ -59,15 +69,35 @@ class Fleet:
 
     def launch(self, places: Iterable[int]) -> None:
         """Start a new machine in each place. It takes over the DNS record of its predecessor."""
-        new = {place: self._new_machine(ZONES[place % len(ZONES)]) for place in places}
+        self._start({place: self._new_machine(ZONES[place % len(ZONES)]) for place in places})
+
+    def restart_elsewhere(self) -> None:
+        """Kill all servers, and start each with its disk at another address than before."""
+        before = dict(self.machines)
+        for machine in before.values():
+            machine.server.kill()
+        hosts = [machine.host for machine in before.values()]
+        self._taken.difference_update(hosts)
+        free = sorted(set(range(self._pool)) - self._taken)
+        while any(map(int.__eq__, hosts, drawn := self._random.sample(free, len(hosts)))):
+            pass
+        moves = zip(before.items(), drawn, strict=True)
+        self._start({place: self._machine(one.data_dir.name, host, one.zone) for (place, one), host in moves})
+
+    def _start(self, new: Mapping[int, Machine]) -> None:
         self.machines |= new
         self._names.publish(self._hosts.address(one.host) for one in self.machines.values())
         for machine in new.values():
             machine.server.start()
 
     def _new_machine(self, zone: str) -> Machine:
-        host, name = self._launched, f"machine-{self._launched + 1}"
+        host = self._random.choice(sorted(set(range(self._pool)) - self._taken)) if self._pool else self._launched
         self._launched += 1
+        return self._machine(f"machine-{self._launched}", host, zone)
+
+    def _machine(self, name: str, host: int, zone: str) -> Machine:
+        self._taken.add(host)
+        self._set_link(host, "up")
         data_dir = self._directory / name
         command = [*PARAMSERVER, "server", f"--join-cluster={SERVERS}", f"--listen=0.0.0.0:{PORT}"]
         # Namespaces share the kernel's boot ID, so they need --machine.
@@ -100,10 +130,14 @@ class Fleet:
         for machine in machines:
             machine.server.pause()
         for machine in machines:
-            unplug = [shutil.which("ip") or "/sbin/ip", "link", "set", INTERFACE, "down"]
-            subprocess.run(self._hosts.command(machine.host, unplug), check=True)
+            self._set_link(machine.host, "down")
+            self._taken.discard(machine.host)
             machine.server.kill()
             shutil.rmtree(machine.data_dir)
+
+    def _set_link(self, host: int, state: str) -> None:
+        command = [shutil.which("ip") or "/sbin/ip", "link", "set", INTERFACE, state]
+        subprocess.run(self._hosts.command(host, command), check=True)
 
     def check_running(self) -> None:
         for machine in self.machines.values():

@@ -12,13 +12,14 @@ from benchmarks.unattended.worker import RANKS
 
 REPLACEMENT, ZONE_LOSS = SCENARIOS = "replacement", "zone-loss"
 SERVER_COUNTS = {REPLACEMENT: 6, ZONE_LOSS: 9}
-VANISH, PAIR, NOTICE, ZONE, DEATH = "vanish", "pair", "notice", "zone", "death"
+VANISH, PAIR, NOTICE, ZONE, DEATH, RESTART = "vanish", "pair", "notice", "zone", "death", "restart"
 DESCRIPTIONS = {
     VANISH: "A machine vanishes",
     PAIR: "Both machines of a zone vanish",
     NOTICE: "A machine gets a preemption notice",
     ZONE: "A zone vanishes for good",
     DEATH: "A further machine vanishes for good",
+    RESTART: "All machines restart at other addresses",
 }
 FAULTS_PER_WORKER_KILL = 3
 
@@ -33,7 +34,7 @@ class Fault:
 
     @property
     def has_successors(self) -> bool:
-        return self.kind not in (ZONE, DEATH)
+        return self.kind not in (ZONE, DEATH, RESTART)
 
 
 def plan(scenario: str, seed: int, *, replacements: int, faults: int | None) -> list[Fault]:
@@ -47,6 +48,11 @@ def plan(scenario: str, seed: int, *, replacements: int, faults: int | None) -> 
         kills, since = divmod(index, FAULTS_PER_WORKER_KILL)
         found.append(Fault(kind, places, None if since else kills % RANKS))
     return found
+
+
+def with_restart(faults: list[Fault]) -> list[Fault]:
+    """Insert a restart of all machines in the middle."""
+    return [*faults[: len(faults) // 2], Fault(RESTART, ()), *faults[len(faults) // 2 :]]
 
 
 def _round(source: random.Random) -> Iterator[tuple[str, tuple[int, ...]]]:
