@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: d0b8a6bf14f95f0fc89602a07a8c83af87206afd05a59407771b3fd5172ecedb
+# chart: 773804ca55165ba6c43783b3a138a0443f9a1c1c2b472bc8fe2405cdabd38c6d
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.
@@ -152,6 +152,8 @@ spec:
               if [ "$PARAMSERVER_NODE" -gt "$FOUNDERS" ]; then
                   unset PARAMSERVER_NODE PARAMSERVER_MEMBERS
                   export PARAMSERVER_JOIN_CLUSTER="$PARAMSERVER_SERVERS" PARAMSERVER_JOIN="$POD_ADDRESS"
+                  # During an upgrade, the founders may not have the name yet. A new pod gets it from them.
+                  [ -e "$PARAMSERVER_DATA_DIR/identity" ] || unset PARAMSERVER_CLUSTER_NAME
               fi
               # The pod's grace period is long for the sake of its hook. The server itself gets 14 s after SIGTERM.
               exec timeout --foreground --kill-after=14 0 paramserver server
@@ -168,6 +170,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
             - {name: PARAMSERVER_MEMBERS, value: "1=paramserver-1.paramserver:7101,2=paramserver-2.paramserver:7101,3=paramserver-3.paramserver:7101"}
             - {name: PARAMSERVER_SERVERS, value: "paramserver-1.paramserver:7101,paramserver-2.paramserver:7101,paramserver-3.paramserver:7101"}
+            - {name: PARAMSERVER_CLUSTER_NAME, value: "paramserver.default"}
             - {name: PARAMSERVER_GROW_TO, value: "12"}
             - {name: PARAMSERVER_DATA_DIR, value: /data/node}
             - {name: PARAMSERVER_LISTEN, value: "0.0.0.0:7101"}

@@ -62,6 +62,9 @@ spec:
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
             - {name: PARAMSERVER_MEMBERS, value: "{{ include "paramserver.members" . }}"}
             - {name: PARAMSERVER_SERVERS, value: "{{ include "paramserver.servers" . }}"}
+            {{- if not (hasKey (.Values.environment | default dict) "PARAMSERVER_CLUSTER_NAME") }}
+            - {name: PARAMSERVER_CLUSTER_NAME, value: "{{ .Release.Name }}.{{ .Release.Namespace }}"}
+            {{- end }}
             - {name: PARAMSERVER_GROW_TO, value: {{ include "paramserver.text" (.Values.growTo | default 12) | quote }}}
             {{- if ne (.Values.protocol | default "raft") "raft" }}
             - {name: PARAMSERVER_PROTOCOL, value: {{ .Values.protocol | quote }}}
