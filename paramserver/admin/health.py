@@ -31,7 +31,7 @@ def view_of(answers: Sequence[Answer], timeout_s: float) -> ClusterView | None:
         view = Admin([leader.address], timeout_s=timeout_s + SURVEY_S, cluster_name="").members()
     except AdminError:
         return None
-    if (described := status.cluster_of([leader.address], timeout_s=timeout_s)) is None:
+    if (described := status.cluster_of([leader.address], timeout_s=timeout_s, name="")) is None:
         return None
     groups = (view.group(one.group) or GroupView(one.group, 0, 0, ()) for one in described.groups)
     return replace(view, groups=tuple(groups))

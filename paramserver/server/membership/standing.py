@@ -124,7 +124,8 @@ class Standing:
         for address, response in (await self._ask_all(sorted(addresses))).items():
             theirs = ClusterIdentity(response.cluster, frozenset(response.folders), response.founding.id)
             if theirs.begun_anew(own):
-                rivals[address] = response
+                if theirs.folders:  # A server that only waits to be admitted says nothing about its cluster.
+                    rivals[address] = response
             elif theirs.cluster == own.cluster:
                 node = await self._follow(address, response)
                 leader = node if response.leads else leader
