@@ -67,9 +67,10 @@ def found(admin: Admin) -> Founded:
 def _ask_all(admin: Admin) -> _Hosts:
     """Ask every host. Those with another cluster name than the command, or else the waiting servers, are left out."""
     answers, failures = {}, {}
-    for host in admin.hosts():
+    found = admin.hosts()
+    for host, address in zip(found, hosts.by_address(found), strict=True):
         try:
-            answers[host] = admin.init(*hosts.by_address([host]), pb.InitRequest())
+            answers[host] = admin.init(address, pb.InitRequest())
         except Refusal as refusal:
             failures[host] = refusal
     names = {admin.cluster_name} - {""} or {one.name for one in answers.values() if not one.cluster}

@@ -78,8 +78,8 @@ class Ending:
         for machine in stage.running(site):
             if self._truth.mounted[machine].site != MAIN or self._is_in_other_cluster(self._truth.mounted[machine]):
                 stage.stop(machine)
-        while len(stage.running(site)) < DATA_REPLICAS and (machine := self._address()):
-            stage.start(site, machine)
+        while len(stage.running(site)) < DATA_REPLICAS and (free := self._address()):
+            stage.start(site, free)
         self._list_running()
         if error := self._people.found(site, FOUNDING_S):
             raise Violated(f"progress: cluster init cannot be repeated: {error}")
@@ -103,9 +103,9 @@ class Ending:
                 stage.stop(volume.home)  # Its peers may know only the address in their `--members`.
         for volume in sorted(volumes, key=lambda one: not one.number):
             if volume.replicas and volume not in truth.servers():
-                if (machine := self._address(stage.nodes.get(volume.number))) is None:
+                if (free := self._address(stage.nodes.get(volume.number))) is None:
                     return
-                stage.start(site, machine, volume)
+                stage.start(site, free, volume)
         for _ in range(HEALING_S // HEAL_AFTER_S):
             self._supply(key)
             if wait_until(lambda: not self._shortfall(key), HEAL_AFTER_S, 0.2):
@@ -127,8 +127,8 @@ class Ending:
             one for one in stage.running(self._site) if one.server is None or truth.mounted[one].uuid not in going
         ]
         for _ in range(DATA_REPLICAS - len(staying)):
-            if (machine := self._address()) is not None:
-                stage.start(self._site, machine)
+            if (free := self._address()) is not None:
+                stage.start(self._site, free)
         self._list_running()
 
     def _shortfall(self, key: bytes) -> str:
