@@ -4,6 +4,7 @@
     python -m benchmarks.gallery --seeds [NAME ...]   the results of the workload examples with five seeds
 
 The commands use the `paramserver` that is installed for this interpreter. Stored rows of other examples are kept.
+The examples download nothing here, so first fetch the models of the Transformers examples with `hf download`.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from benchmarks.common import results
+from benchmarks.peers import isolation
 
 STORED = results.ROOT / "benchmarks/results/gallery.json"
 SEEDS = (1, 2, 3, 4, 5)
@@ -116,12 +118,12 @@ SEEDED = ("federated", "federated --server adam", "ensemble", "maddpg", "mapredu
 def run(example: Example) -> dict[str, Any]:
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     environment = os.environ | {"PATH": path, "OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo"}
+    environment |= {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
+    command = [*(isolation.prefix() if "ray" in example.extras.split(",") else ()), "/bin/sh", "-c", example.command]
     with tempfile.TemporaryDirectory() as directory:
         shutil.copy(example.path, directory)
         began = time.monotonic()
-        done = subprocess.run(
-            example.command, shell=True, cwd=directory, env=environment, capture_output=True, text=True
-        )
+        done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True)
         seconds = time.monotonic() - began
         if done.returncode:
             sys.exit(f"{example.command} exited with {done.returncode}:\n{done.stdout[-2000:]}{done.stderr[-4000:]}")

@@ -5,6 +5,7 @@ expected output of the scenarios.
 """
 
 import gc
+import os
 import signal
 import traceback
 from collections.abc import Iterator
@@ -23,6 +24,15 @@ dataclass.ENFORCE_FROZEN = True
 # Use one BLAS thread, as paramserver's own processes do. This must happen before NumPy is imported. On a busy machine,
 # spinning BLAS threads used four times as much CPU time as the computation itself.
 one_thread()
+
+# Libraries read these variables when they are imported, and subprocesses inherit them. CONTRIBUTING.md explains each.
+os.environ.update(
+    AWS_EC2_METADATA_DISABLED="true",
+    HF_HUB_DISABLE_TELEMETRY="1",
+    LITDATA_DISABLE_VERSION_CHECK="1",
+    VLLM_HOST_IP="127.0.0.1",
+    VLLM_NO_USAGE_STATS="1",
+)
 
 from paramserver.processes import child as processes  # noqa: E402
 from paramserver.processes.child import spawn  # noqa: E402

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 import sys
 import time
@@ -19,7 +18,7 @@ from benchmarks.clients.workload import Point
 from benchmarks.common import secured
 from benchmarks.common.results import ROOT, rounded
 from benchmarks.peers import ray, redis
-from benchmarks.peers.environment import Unavailable, interpreter, version
+from benchmarks.peers.environment import interpreter, version
 from benchmarks.peers.processes import Processes, SystemFailed
 from paramserver.admin import status
 from paramserver.lab.cluster import Cluster, ServerOptions
@@ -200,15 +199,10 @@ class TorchRpc(System):
 
 
 class Ray(System):
-    """Ray asks the clouds' metadata addresses when it starts, so it runs in a network namespace with only loopback."""
-
     opener, processes = "ray", 1
 
     def start_servers(self) -> str:
-        isolated = ["unshare", "--map-root-user", "--net", "sh", "-c", 'ip link set lo up && exec "$@"', "-"]
-        if not shutil.which("unshare") or subprocess.run([*isolated, "true"], check=False).returncode:
-            raise Unavailable("Ray needs unshare, ip, and the permission to create a network namespace")
-        self.python, self.versions = [*isolated, interpreter("ray")], {"ray": version("ray", "ray")}
+        self.python, self.versions = ray.python(), {"ray": version("ray", "ray")}
         self.environment = {**ray.ENVIRONMENT, "HOME": str(self.folder)}
         return str(self.socket_folder())
 

@@ -1,13 +1,27 @@
-"""Starts a local Ray cluster."""
+"""Starts a local Ray cluster.
+
+`ray.init` queries the clouds' metadata addresses even with usage statistics off, so Ray runs only in a network
+namespace with only loopback.
+"""
 
 from __future__ import annotations
+
+from benchmarks.peers import isolation
+from benchmarks.peers.environment import interpreter
 
 ENVIRONMENT = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_DEDUP_LOGS": "0"}
 """Environment variables for the driver process. Ray reads them on import."""
 
 
+def python() -> list[str]:
+    """Return the command of an isolated Python with Ray. Raises `Unavailable` without Ray or without namespaces."""
+    path = interpreter("ray")
+    return [*isolation.prefix(), path]
+
+
 def start(cpus: int, store_mb: int, directory: str) -> None:
     """Start Ray. The driver calls this, because only its environment has Ray installed."""
+    isolation.require("Ray")
     import ray
 
     ray.init(

@@ -6,9 +6,9 @@ from benchmarks.faults.peers import ledger
 from benchmarks.faults.peers.judge import Watched
 from benchmarks.faults.peers.ledger import CHECKPOINT_EVERY
 from benchmarks.faults.peers.system import KILL_SERVER, Peer
-from benchmarks.peers.environment import interpreter, version
+from benchmarks.peers.environment import version
 from benchmarks.peers.processes import SystemFailed
-from benchmarks.peers.ray import ENVIRONMENT
+from benchmarks.peers.ray import ENVIRONMENT, python
 
 NODE = "benchmarks.faults.peers.ray_node"
 
@@ -20,17 +20,20 @@ class Ray(Peer):
     flags: tuple[str, ...] = ()
 
     def __init__(self) -> None:
-        self._python = interpreter("ray")
+        self._python = python()
         super().__init__()
         self.tree.environment |= ENVIRONMENT
         self._sockets = self.socket_folder()
 
     @staticmethod
     def versions() -> dict[str, str]:
+        python()  # Without namespaces, the result lists Ray as missing.
         return {"ray": version("ray", "ray")}
 
     def start(self) -> None:
-        self.worker(0, NODE, "--ranks", self.ranks, "--folder", self._sockets, *self.extra_flags(), python=self._python)
+        *prefix, interpreter = self._python
+        flags = ["--ranks", self.ranks, "--folder", self._sockets, *self.extra_flags()]
+        self.worker(0, NODE, *flags, python=interpreter, prefix=prefix)
 
     def extra_flags(self) -> list[object]:
         return list(self.flags)

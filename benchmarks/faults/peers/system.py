@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from abc import abstractmethod
+from collections.abc import Sequence
 from pathlib import Path
 
 from benchmarks.faults.peers import ledger
@@ -62,8 +63,10 @@ class Peer(Processes):
 
     # --- processes
 
-    def worker(self, rank: int, module: str, *flags: object, python: str = sys.executable) -> None:
-        command: list[object] = [python, "-m", module, "--rank", rank, "--record", self.record_file(rank)]
+    def worker(
+        self, rank: int, module: str, *flags: object, python: str = sys.executable, prefix: Sequence[str] = ()
+    ) -> None:
+        command: list[object] = [*prefix, python, "-m", module, "--rank", rank, "--record", self.record_file(rank)]
         command += ["--stop", self.stop_file, *flags]
         self.workers[rank] = self.child(f"worker {rank}", command)
 

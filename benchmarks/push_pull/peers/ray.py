@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from benchmarks.peers.environment import interpreter, version
-from benchmarks.peers.ray import ENVIRONMENT
+from benchmarks.peers.environment import version
+from benchmarks.peers.ray import ENVIRONMENT, python
 from benchmarks.push_pull.case import Case
 from benchmarks.push_pull.system import System
 
@@ -15,7 +15,7 @@ class Ray(System):
     note = "not replicated; arrays move through shared memory on one machine, not over TCP"
 
     def __init__(self, case: Case, *, malloc: bool = True) -> None:
-        self._python = interpreter("ray")
+        self._python = python()
         super().__init__(case, malloc=malloc)
         self.tree.environment |= ENVIRONMENT
         self._sockets = self.socket_folder()
@@ -33,4 +33,4 @@ class Ray(System):
         flags: list[object] = ["--workers", self.case.workers, "--elements", self.case.elements]
         flags += ["--store-mb", 256 + (self.case.workers + 3) * 2 * self.case.model_mb, "--folder", self._sockets]
         flags += ["--gate", self.gate_file, "--record", self.record_file(0)]
-        self.module("driver", "benchmarks.push_pull.peers.ray_node", *flags, python=self._python)
+        self.child("driver", [*self._python, "-m", "benchmarks.push_pull.peers.ray_node", *flags])
