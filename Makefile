@@ -5,6 +5,9 @@ BIN := .venv/bin
 ARGS ?=
 # The tests and benchmarks start hundreds of processes. Without cached bytecode, each would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
+# npm and pip do not check for newer versions of themselves.
+export npm_config_update_notifier = false
+export PIP_DISABLE_PIP_VERSION_CHECK = 1
 
 .DEFAULT_GOAL := help
 # Only the environments' stamps are files.
@@ -80,20 +83,34 @@ format: install ## Format the code, and apply ruff's automatic fixes
 	$(BIN)/ruff check --fix-only .
 	$(BIN)/ruff format .
 
+check: install install-node $(call env,protoc) ## Run lint, and the tests and mutations of the changed files; see ARGS=--help
+	@$(BIN)/python -m tools.check $(ARGS)
+
 test: install ## Run lint, the quick tests, and the README's cluster, client and fault benchmark
 	@tools/test.sh
 
 test-slow: install install-node $(call env,protoc) ## Run all other core tests, except the long ones
 	@tools/test.sh slow
 
-test-long: install $(foreach one,torch jax flower newest-python lock $(SOFTGPU),$(call env,$(one))) ## Run the complete sweeps, of which CI runs samples
-	@$(BIN)/python -m pytest -n 2 --dist worksteal -m long $(ARGS); status=$$?; \
-		KERAS_BACKEND=torch $(call pytest,.venv-torch/bin/python,torch frameworks keras,$(PARALLEL) -m long) || status=1; \
-		$(ON_JAX) $(call pytest,.venv-jax/bin/python,jax keras,-m long) || status=1; \
-		$(call pytest,.venv-flower/bin/python,flower,-m long) || status=1; \
-		$(call pytest,.venv-newest-python/bin/python,$(RESUME_TESTS),-m 'long and (rotating or each_value) and not libraries') || status=1; \
-		$(call cupy-pytest,$(ON_SOFTGPU) python,cupy and long) || status=1; \
-		PARAMSERVER_TEST_CUDA=1 $(call pytest,.venv-torch/bin/python,cuda torch frameworks,-m 'cuda and long') && exit $$status
+test-long: install $(foreach one,torch jax flower newest-python lock $(SOFTGPU),$(call env,$(one))) ## Run the complete sweeps, of which CI runs samples; resumes on the same commit
+	@$(BIN)/python -m tools.long_tests $(addprefix long-,core torch jax flower newest-python gpu cuda)
+
+# The parts of test-long. Each runs pytest once. tools/long_tests.py sets OMIT_PASSED to the options that resume a part.
+OMIT_PASSED =
+long-core:
+	@$(BIN)/python -m pytest -n 2 --dist worksteal -m long $(ARGS) $(OMIT_PASSED)
+long-torch:
+	@KERAS_BACKEND=torch $(call pytest,.venv-torch/bin/python,torch frameworks keras,$(PARALLEL) -m long) $(OMIT_PASSED)
+long-jax:
+	@$(ON_JAX) $(call pytest,.venv-jax/bin/python,jax keras,-m long) $(OMIT_PASSED)
+long-flower:
+	@$(call pytest,.venv-flower/bin/python,flower,-m long) $(OMIT_PASSED)
+long-newest-python:
+	@$(call pytest,.venv-newest-python/bin/python,$(RESUME_TESTS),-m 'long and (rotating or each_value) and not libraries') $(OMIT_PASSED)
+long-gpu:
+	@$(call cupy-pytest,$(ON_SOFTGPU) python,cupy and long) $(OMIT_PASSED)
+long-cuda:
+	@PARAMSERVER_TEST_CUDA=1 $(call pytest,.venv-torch/bin/python,cuda torch frameworks,-m 'cuda and long') $(OMIT_PASSED)
 
 mutants: install $(call env,torch) $(call env,softgpu) ## Reintroduce each known bug, and check that a test fails
 	@$(BIN)/python -m tests.mutations.runner $(ARGS)
@@ -143,7 +160,7 @@ test-smoke: $(call env,torch) $(call env,jax) $(call env,flower) ## Run one test
 		$(call smoke,flower,$(SMOKE_FLOWER)) && exit $$status
 
 test-engines: $(call env,peers) ## Test workers that Ray and torchrun start and restart
-	@$(call pytest,.venv-peers/bin/python,engines)
+	@$(call pytest,.venv-peers/bin/python -m benchmarks.peers.isolation .venv-peers/bin/python,engines)
 
 test-llm: $(call env,llm) ## Load published weights into Transformers and vLLM
 	@$(call pytest,.venv-llm/bin/python,llm)
