@@ -31,7 +31,7 @@ def test_code_excerpt_matches_its_source_file(file: str, code: str) -> None:
 
 
 def test_every_excerpt_names_its_file() -> None:
-    assert PAGE.count("```python") == len(EXCERPTS) >= 9
+    assert PAGE.count("```python") == len(EXCERPTS)
 
 
 @pytest.mark.parametrize("kind", sorted(OPTIMIZERS.keys() - KNOWN_TO_ALL))

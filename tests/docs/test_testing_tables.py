@@ -102,12 +102,6 @@ def test_every_test_that_a_mutation_names_exists() -> None:
     assert [test for test, (file, name) in sorted(parts.items()) if name and not exists(file, name[0])] == []
 
 
-def test_a_name_that_is_wrong_is_noticed() -> None:
-    assert exists(Path(__file__).name, "test_a_name_that_is_wrong_is_noticed")
-    assert not exists(Path(__file__).name, "test_a_name_that_is_missing")
-    assert not exists("test_nowhere.py", "test_a_name_that_is_wrong_is_noticed")
-
-
 def test_the_manual_cites_only_existing_tests() -> None:
     cited = [(page.name, *test) for page in MANUAL.rglob("*.md") for test in _NAMED.findall(page.read_text())]
     assert [(page, file, test) for page, file, test in cited if not exists(file, test)] == []

@@ -179,6 +179,7 @@ def test_fault_17_resumed_leader_rejects_stale_read() -> None:
         run.at(1001, ask)
         run.run((1000 + ELECTION_MS, 2500))
         assert [type(outcome) for outcome in answered] == [Refused]
+        assert len(run.elections(1000, 3000)) == 1
 
 
 @pytest.mark.parametrize("ms", [400, 60_000, 5 * HOUR_MS])
@@ -194,6 +195,13 @@ def test_fault_18_clock_jumps_cause_at_most_one_election(ms: int) -> None:
 def test_fault_18_clock_drift_causes_at_most_one_election(ppm: int) -> None:
     run = prepare([of_leader(FaultKind.CLOCK, 1000, 1500, amount=ppm)]).run((1000, 2500))
     assert len(run.elections(1000, 2500)) <= 1
+
+
+@pytest.mark.parametrize("ppm", [-300_000, 300_000])
+@pytest.mark.parametrize("node", [1, 2])
+def test_fault_18_clock_drift_of_30_percent_causes_no_election(node: int, ppm: int) -> None:
+    run = prepare([fault(FaultKind.CLOCK, 1000, 1500, nodes=(node,), amount=ppm)]).run((1000, 2500))
+    assert run.elections(1000, 3000) == []
 
 
 @pytest.mark.parametrize("leads", [True, False])

@@ -96,6 +96,7 @@ def test_fault_14_congested_links_cause_limited_leader_changes(seed: int) -> Non
     run = prepare(storm, seed=seed, nodes=5, load_ms=end_ms + 800).run((1000, end_ms))
     assert len(run.elections(1000, end_ms)) <= 2 + (end_ms - 1000) // (2 * TIMEOUT_MS)
     assert run.elections(end_ms + ELECTION_MS) == []
+    assert run.report.healed_ms < 10 * TIMEOUT_MS
 
 
 @pytest.mark.parametrize("seed", range(2))
@@ -113,3 +114,4 @@ def test_fault_15_writes_continue_despite_loss_duplication_and_delay(seed: int) 
     run = prepare(seed=seed, profile=unreliable, load_ms=8000)
     run.run((3000, 8000))
     assert run.acknowledged(3000, 8000) > 5, "the group made too little progress"
+    assert run.report.healed_ms < 10 * TIMEOUT_MS
