@@ -6,6 +6,9 @@ several parameters, with `ids=`, and across tests. Both select other cases at ea
 - `@pytest.mark.rotating(2)` keeps two cases. With `among="NAME"`, all tests of one target with that name share them.
 - `@pytest.mark.each_value` keeps enough cases to use each value of each parameter, but not each combination.
 
+The number of commits selects the cases. If CI keeps k of n cases, any n / k consecutive commits (rounded up) run all of
+them. `each_value` runs all n combinations within n commits.
+
 Do not mark a test that a mutation names, unless all its cases catch the mutation.
 """
 
@@ -19,30 +22,35 @@ from pathlib import Path
 
 import pytest
 
-SEED_VARIABLE = "PARAMSERVER_TEST_SAMPLE"
+TURN_VARIABLE = "PARAMSERVER_TEST_SAMPLE"
 
 
 @cache
-def seed():
-    """Return the text that selects the rotating samples. By default, it is the current commit."""
-    if not (found := os.environ.get(SEED_VARIABLE)):
-        command = ["git", "rev-parse", "--short=8", "HEAD"]
-        found = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True, check=False).stdout
-    return found.strip() or "0"
+def git(*words):
+    """Return Git's output, or "" outside a repository."""
+    done = subprocess.run(["git", *words], cwd=Path(__file__).parent, capture_output=True, text=True, check=False)
+    return done.stdout.strip() if done.returncode == 0 else ""
+
+
+def turn():
+    """Return the number that selects the rotating samples. By default, it is the number of commits."""
+    return int(os.environ.get(TURN_VARIABLE) or git("rev-list", "--count", "HEAD") or 0)
 
 
 def how_to_repeat():
-    return f"rotating samples: to repeat them, set {SEED_VARIABLE}={seed()}"
+    return f"rotating samples: to repeat them, set {TURN_VARIABLE}={turn()}"
 
 
-def shuffled(values):
-    """Return `values` in an order that differs at each commit."""
-    return random.Random(seed()).sample(list(values), len(values))
+def rotated(values, count):
+    """Return `values` in an order that advances by `count` at each commit."""
+    values = list(values)
+    first = turn() * count % len(values)
+    return values[first:] + values[:first]
 
 
 def rotating(values, count):
     """Like `sample`, but CI runs other values at each commit. Use it only if all values pass at a similar cost."""
-    return sample(shuffled(values), count)
+    return sample(rotated(values, count), count)
 
 
 def sample(values, count, rest=pytest.mark.long):
@@ -80,9 +88,10 @@ def apply_marks(items):
             groups[mark.kwargs.get("among") or item.nodeid.partition("[")[0]].append(item)
     for name, cases in groups.items():
         # The name keeps similar tests from all selecting the same value, such as the same kind of process group.
-        random.Random(f"{seed()} {name}").shuffle(cases)
+        cases.sort(key=lambda case: case.nodeid)
+        random.Random(name).shuffle(cases)
         mark = cases[0].get_closest_marker("rotating")
-        kept = cases[: mark.args[0]] if mark else covering(cases)
+        kept = rotated(cases, mark.args[0])[: mark.args[0]] if mark else covering(rotated(cases, 1))
         for case in cases:
             if case not in kept:
                 case.add_marker(pytest.mark.long)

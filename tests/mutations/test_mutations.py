@@ -1,5 +1,6 @@
-"""Checks the mutation catalogue and runs a sixth of the mutations, six of them in CI. `make mutants` runs all."""
+"""Checks the mutation catalogue and runs the next six core mutations at each commit. `make mutants` runs all."""
 
+import re
 import sys
 
 import pytest
@@ -8,24 +9,23 @@ from tests.mutations import catalogue
 from tests.mutations.catalogue import Mutation
 from tests.mutations.hazards import KNOWN_BUGS, NOT_YET
 from tests.mutations.runner import judge, named_tests, pytest_run, python_for
-from tests.sampling import shuffled
+from tests.sampling import rotated
 
 MUTATIONS = catalogue.load_all()
 CORE = [mutation for mutation in MUTATIONS if python_for(mutation.caught_by[0]) == sys.executable]
 """The mutations that need neither PyTorch nor CuPy."""
-QUICK_TESTS = ("tests/paper/", "tests/unit/consensus/core/", "tests/unit/server/catalogue/", "tests/unit/server/shard/")
-ROTATING = [mutation for mutation in CORE if all(test.startswith(QUICK_TESTS) for test in mutation.caught_by)]
-"""The mutations of which each commit runs other ones. The remaining mutations differ too much in cost to rotate."""
-COSTLY = ("locks_not_in_snapshot", "lost_target_awaited_forever")
-"""Each of these takes as long as ten others, so only `make mutants` runs them."""
-FIXED = [mutation for mutation in CORE[::6] if mutation not in ROTATING and mutation.name not in COSTLY]
-SLICE = FIXED + shuffled(ROTATING)[::6]
+PER_COMMIT = 6
 
 
 def test_every_hazard_has_a_mutation() -> None:
     numbers = {mutation.hazard_number for mutation in MUTATIONS}
     assert sorted(set(KNOWN_BUGS) - numbers - set(NOT_YET)) == []
     assert sorted(numbers & set(NOT_YET)) == [], "these hazards have a mutation; remove them from NOT_YET"
+
+
+def test_each_mutation_runs_within_the_documented_number_of_commits() -> None:
+    (period,) = re.findall(r"within (\d+) commits", (catalogue.FOLDER / "README.md").read_text())
+    assert len(CORE) <= PER_COMMIT * int(period)
 
 
 def test_each_mutation_has_the_name_of_its_file() -> None:
@@ -40,8 +40,7 @@ def test_named_tests_exist() -> None:
 
 
 @pytest.mark.timeout(200)
-@pytest.mark.parametrize("mutation", SLICE, ids=lambda mutation: mutation.name)
-@pytest.mark.rotating(6)
+@pytest.mark.parametrize("mutation", rotated(CORE, PER_COMMIT)[:PER_COMMIT], ids=lambda mutation: mutation.name)
 def test_mutation_is_caught(mutation: Mutation) -> None:
     """With the bug installed, at least one test in the mutation's `CAUGHT_BY` list fails."""
     verdict = judge(mutation)

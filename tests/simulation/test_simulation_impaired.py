@@ -4,7 +4,6 @@ import pytest
 
 from paramserver.lab.simulation import campaign
 from paramserver.lab.simulation.impaired.script import MUST_BE_REACHED
-from tests.sampling import rotating
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -30,11 +29,6 @@ def test_known_fault_reaches_its_policy(fault):
     seed, states = FIXED_SEEDS[fault]
     counts = run(seed).counts
     assert [state for state in states if not counts.get(state)] == []
-
-
-@pytest.mark.parametrize("seed", rotating(range(30), 3))
-def test_seed_keeps_progress_truth_and_calm(seed):
-    run(seed)
 
 
 PAST_FAILURES = {

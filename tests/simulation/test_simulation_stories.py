@@ -13,12 +13,6 @@ from paramserver.lab.simulation.stories.stage import Stage
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 from paramserver.server.membership.standing import Standing
 from paramserver.v1 import paramserver_pb2 as pb
-from tests.sampling import rotating
-
-
-@pytest.mark.parametrize("seed", rotating(range(60), 4))
-def test_a_random_story(seed):
-    campaign.run_one(seed, kind=campaign.STORIES, protocol="paxos" if seed % 2 else "raft").raise_if_failed()
 
 
 def test_a_story_is_repeatable():

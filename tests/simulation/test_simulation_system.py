@@ -1,14 +1,7 @@
 """Simulations of the complete system under faults: bootstrap, the metadata group, services and real clients."""
 
-import pytest
 
-from tests.sampling import rotating
 from tests.simulation.system_seeds import run_system_seed
-
-
-@pytest.mark.parametrize("seed", rotating(range(8), 2))
-def test_system_is_bit_identical_to_reference_run(seed: int) -> None:
-    run_system_seed(seed).raise_if_failed()
 
 
 def test_the_same_seed_gives_the_same_run() -> None:

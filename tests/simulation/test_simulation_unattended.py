@@ -26,7 +26,7 @@ def run(seed):
     return report
 
 
-@pytest.mark.parametrize("seed", rotating(range(20), 3))
+@pytest.mark.parametrize("seed", rotating(range(20), 1))
 def test_redundancy_returns_and_backups_continue_the_history(seed):
     counts, mode = run(seed).counts, list(MODES)[seed % len(MODES)]
     assert {"redundancy restored", f"backup restored: {mode}", f"rescue restored: {mode}"} <= counts.keys()

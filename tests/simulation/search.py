@@ -1,0 +1,54 @@
+"""Derives new seeds of each kind of simulation from the commit, and explains a seed that fails."""
+
+import hashlib
+
+from paramserver.lab.simulation import campaign
+from tests import sampling
+
+SEEDS_PER_KIND = {
+    campaign.LEDGER: 12,
+    campaign.CHURN: 8,
+    campaign.TRAINING: 4,
+    campaign.SYSTEM: 4,
+    campaign.RESHAPED: 4,
+    campaign.KEEPING: 4,
+    campaign.ELASTIC: 4,
+    campaign.ROUNDS: 4,
+    campaign.RECIPE: 4,
+    campaign.LOCKS: 2,
+    campaign.COUNTING: 4,
+    campaign.TABLES: 2,
+    campaign.IMPAIRED: 2,
+    campaign.UNATTENDED: 2,
+    campaign.STORIES: 12,
+}
+"""Together they need about three CPU minutes on a 2 GHz Xeon. A count, unlike a time limit, can be repeated."""
+
+
+def new_seeds(kind, tree):
+    first = int.from_bytes(hashlib.sha256(f"{tree} {kind}".encode()).digest()[:4])
+    return range(first, first + SEEDS_PER_KIND[kind])
+
+
+def committed_tree():
+    """Return the id of the commit's files, which a rebase or a new message does not change."""
+    return sampling.git("rev-parse", "HEAD^{tree}")
+
+
+def protocol_of(seed):
+    return "paxos" if seed % 2 else "raft"
+
+
+def command(kind, seed):
+    return f"paramserver sim replay {seed} --kind {kind} --protocol {protocol_of(seed)} --shrink"
+
+
+def explain_failure(kind, seed):
+    """Run a seed. If it fails, return its command and its shrunk case, and otherwise an empty string."""
+    settings = {"kind": kind, "protocol": protocol_of(seed)}
+    print(command(kind, seed))  # pytest also shows this after a crash or a timeout.
+    report = campaign.run_one(seed, **settings)
+    if report.ok:
+        return ""
+    shrunk = campaign.shrink_one(seed, report, **settings)
+    return f"{shrunk.report.text()}\n\n{shrunk.case.describe()}\n\nTo repeat it, run: {command(kind, seed)}"

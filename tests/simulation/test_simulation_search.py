@@ -1,0 +1,40 @@
+"""Each commit runs seeds of every kind that no earlier commit has run. A failure may be older than the commit."""
+
+import json
+import shlex
+
+import pytest
+
+from paramserver.cli import main
+from paramserver.lab.simulation import campaign
+from tests.mutations import catalogue
+from tests.simulation import search
+
+NEW_SEEDS = [(kind, seed) for kind in campaign.KINDS for seed in search.new_seeds(kind, search.committed_tree())]
+
+
+@pytest.mark.timeout(900)  # Shrinking repeats the seed many times.
+@pytest.mark.parametrize(("kind", "seed"), NEW_SEEDS)
+def test_a_new_seed_passes(kind, seed):
+    if explanation := search.explain_failure(kind, seed):
+        pytest.fail(explanation, pytrace=False)
+
+
+def test_other_files_give_other_seeds():
+    for kind in campaign.KINDS:
+        assert search.new_seeds(kind, "one") == search.new_seeds(kind, "one")
+        assert set(search.new_seeds(kind, "one")).isdisjoint(search.new_seeds(kind, "other"))
+
+
+def test_a_failure_shows_the_shrunk_case_and_a_command_that_repeats_it(monkeypatch, capsys):
+    catalogue.find("init_awaits_no_leader").install(monkeypatch)
+    explanation = next(filter(None, (search.explain_failure(campaign.STORIES, seed) for seed in range(20))))
+    assert "cluster init succeeded" in explanation
+    words = shlex.split(explanation.rpartition("run: paramserver ")[2])
+
+    def replayed_trace(words):
+        assert main(words) == 1
+        return json.loads(capsys.readouterr().out.splitlines()[-1])["trace_hash"]
+
+    assert replayed_trace(words) in explanation
+    assert replayed_trace([word for word in words if word != "--shrink"]) not in explanation
