@@ -1,6 +1,5 @@
 """Simulations of the complete system under faults: bootstrap, the metadata group, services and real clients."""
 
-
 from tests.simulation.system_seeds import run_system_seed
 
 
