@@ -16,6 +16,7 @@ from paramserver.lab.simulation.unattended.server import Server
 T = TypeVar("T")
 DAY_S = 24 * 3600
 PAUSES_S = (0.3, 1, 2, 5)
+ABORTED_STARTS = (0, 0, 1, 2)
 
 
 class Scene:
@@ -53,8 +54,10 @@ class Accidents(Scene):
         else:
             machines = self.some(free)[: len(MEMBERS)]
             site.founders = site.founders or machines
+        # With `--members`, the workers often have only the founders' addresses.
+        listed = not stage.has_members(site) or self.random.random() < 0.5
         for machine in machines:
-            stage.start(site, machine)
+            stage.start(site, machine, listed=listed or machine in site.founders)
 
     def _free(self) -> list[Machine]:
         """Until the site with `--members` has started, the other one leaves its addresses alone."""
@@ -112,7 +115,7 @@ class Accidents(Scene):
             self.truth.lose(volume)
 
     def copy(self) -> list[Volume]:
-        originals = [self.truth.mounted[machine] for machine in self.victims()[:1] if machine.server]
+        originals = [self.truth.mounted[machine] for machine in self.victims() if machine.server]
         copies = [self.truth.copy(volume) for volume in originals if volume.original is None]
         for volume in copies:
             self.stage.tell(f"{volume.name} is made")
@@ -122,7 +125,8 @@ class Accidents(Scene):
         """Start an earlier copy or a fresh one, beside its original or in its place."""
         stage, truth = self.stage, self.truth
         earlier = [one for one in stage.idle_volumes(self.site) if one.original is not None]
-        for volume in self.some(earlier)[:1] or self.copy():
+        behind = [one for one in earlier if one.original and one.runs != one.original.runs]
+        for volume in (self.some(behind or earlier) or self.copy())[:1]:
             servers = truth.servers(volume.cluster)
             original = volume.original if volume.original in servers else None
             if original and original.home and (volume.number or (volume.runs != original.runs and self.often())):
@@ -131,7 +135,17 @@ class Accidents(Scene):
                 server, peers = servers[original], [peer for one, peer in servers.items() if one is not original]
                 if all(_hears(server, peer) and _hears(peer, server) for peer in peers):
                     truth.exposed_clones.add(volume)
+            for _ in range(self.random.choice(ABORTED_STARTS)):
+                self._start_and_kill(volume)
             self._start([volume])
+
+    def _start_and_kill(self, volume: Volume) -> None:
+        """The directory counts a start, although no peer has seen it."""
+        before = self.stage.running(self.site)
+        self._start([volume])
+        for machine in self.stage.running(self.site):
+            if machine not in before:
+                self.stage.stop(machine)
 
     def start_foreign(self) -> None:
         """Start a volume of the other site with this site's flags."""

@@ -97,6 +97,8 @@ THEMES = (
     (Kind.MAINTENANCE, Kind.STOP, Kind.UNDO),
 )
 """A seed draws its events from a few of these. Each lists kinds that have little effect without each other."""
+DISTURBANCES = (Kind.STOP, Kind.STOP, Kind.REPLACE, Kind.RESTART, Kind.PAUSE, Kind.PARTITION)
+"""One of these hits a founding that is in progress."""
 UNDISTURBED = 0.8
 """The share of seeds in which the main cluster is founded, and has a model, before anything else happens."""
 
@@ -117,15 +119,21 @@ def draw_story(seed: int) -> Story:
         events += _founding(source, MAIN, Who.THREE) + _growth(source, has_members=has_members)
         if events[-1].kind is Kind.LEAVE:
             kinds += [Kind.START_EMPTY, Kind.START_EMPTY, Kind.PARTITION, Kind.MEND]
+            events += _return_of_founders(source) if has_members else []
+        if Kind.COPY in kinds and source.random() < 0.5:
+            events += [_event(source, Kind.COPY, who=Who.ALL)]
     else:
         events += [_event(source, Kind.START_EMPTY, who=Who.THREE, pause_s=0.1)]
         events += [_event(source, Kind.INIT, pause_s=source.choice(BRIEF_PAUSES_S))]
         kinds += [Kind.INIT, Kind.STOP, Kind.REPLACE]
+        events += [_event(source, source.choice(DISTURBANCES), who=source.choice((Who.ONE, Who.TWO)))]
     usual = source.choice((Who.ONE, Who.ONE, Who.TWO, Who.FOUNDERS, Who.ALL))
     for _ in range(source.randint(4, 12)):
         site = OTHER if has_other and source.random() < 0.25 else MAIN
         who = source.choice((Who.ONE, Who.ONE, Who.TWO, usual, usual, usual))
         events.append(_event(source, source.choice(kinds), site, who, source.choice(PAUSES_S)))
+        if events[-1].kind is Kind.CHANGE_NAME:
+            events.append(_event(source, Kind.WORK, site, pause_s=0.3))
     return Story(
         events=tuple(events),
         has_members=has_members,
@@ -141,11 +149,18 @@ def _founding(source: random.Random, site: str, founders: Who) -> list[Event]:
 
 def _growth(source: random.Random, *, has_members: bool) -> list[Event]:
     """Add spares. Some clusters then shrink again, and those with `--members` outlive their founders."""
-    if source.random() < (0.3 if has_members else 0.1):
+    if source.random() < (0.4 if has_members else 0.1):
         spares = _event(source, Kind.START_EMPTY, who=Who.THREE, pause_s=3)
         who = Who.FOUNDERS if has_members else source.choice((Who.TWO, Who.THREE))
         return [spares, _event(source, Kind.LEAVE, who=who, pause_s=source.choice((1, 6.1, 6.1)))]
     return [_event(source, Kind.START_EMPTY, pause_s=0.6) for _ in range(source.choice((0, 0, 1, 1, 2)))]
+
+
+def _return_of_founders(source: random.Random) -> list[Event]:
+    """Return some of the events that a second cluster with the same `--members` needs. They rarely meet by chance."""
+    pauses_s = {Kind.PARTITION: 0.6, Kind.START_EMPTY: 2.5, Kind.WORK: 1, Kind.MEND: 2.5}
+    kinds = [kind for kind in pauses_s if source.random() < 0.75]
+    return [_event(source, kind, who=Who.FOUNDERS, pause_s=pauses_s[kind]) for kind in kinds]
 
 
 def _event(source: random.Random, kind: Kind, site: str = MAIN, who: Who = Who.ONE, pause_s: float = 0) -> Event:

@@ -178,6 +178,9 @@ class People:
                 problem = ""
             except ParameterServerError as error:
                 problem = str(error)
+        is_unique = sum(cluster.site == site.name for cluster in self._truth.clusters.values()) == 1
+        if site.cluster_name and is_unique and "different clusters" in problem:
+            raise Violated("no confusion: a host of another cluster stops a worker that states its cluster's name")
         self._with_session -= {site} if has_session else set()
         return problem
 
