@@ -366,7 +366,10 @@ def _is_as_spread(target: Machine, source: Machine, others: list[tuple[str, str]
 
 @episode
 def a_volume_is_mounted_late(fleet: Fleet) -> bool:
-    """The server is rebuilt below the mount point, and then starts with its former directory, which must be kept."""
+    """The server is rebuilt below the mount point, and then starts with its former directory, which must be kept.
+
+    With `--join-cluster`, the empty directory gets a number of its own, so the former one is still a member.
+    """
     if (machine := fleet.expendable()) is None or machine.server is None:
         return False
     former = machine.server.disk.identity.uuid
@@ -378,9 +381,13 @@ def a_volume_is_mounted_late(fleet: Fleet) -> bool:
     machine.kill("it restarts")
     machine.mount(volume)
     machine.start()
-    excluded = machine.server
+    returned = machine.server
     fleet.settle()
-    if excluded is None or excluded.is_ready:
+    if fleet.places[machine].joins_automatically and machine.server is returned:
+        if fleet.placement().nodes[fleet.number_of(machine)].node_uuid != former:
+            raise Violated("a server runs on a data directory that the cluster does not list")
+        return True
+    if returned is None or returned.is_ready:
         raise Violated("a server reported that it is ready, although its data directory had been replaced")
     if not volume.listdir(f"{DATA_DIRECTORY}/former-{former.hex()[:12]}/wal"):
         raise Violated("the former data directory was not kept")
