@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Builds deploy/Containerfile with podman, in a private image store under the given directory. Also extracts two
+# Builds deploy/Containerfile with podman, in a private image store under the given directory. Also extracts three
 # earlier releases into that directory, and builds their images.
 # The base images are Debian with its own Python, from debootstrap. The build therefore needs no registry.
 set -eu
 cd "$(dirname "$0")/.."
 STORE=$1
-declare -A PREVIOUS=([0.6.0]=bf8fb775 [0.9.0]=3beeab81)
+declare -A PREVIOUS=([0.6.0]=bf8fb775 [0.9.0]=3beeab81 [0.10.0]=72ae5b25)
 mkdir -p "$STORE"
 export CONTAINERS_STORAGE_CONF=$STORE/storage.conf CONTAINERS_CONF=$STORE/containers.conf
 cat > "$CONTAINERS_STORAGE_CONF" <<END

@@ -287,11 +287,11 @@ def grow_lose_a_pod_and_shrink(release):
 
 
 def test_the_previous_release_is_upgraded_and_resized_during_training(node, expected, report):
-    """After its upgrade, an installation of 0.9.0 is upgraded again during a rebuild. It grows to five servers, heals
+    """After its upgrade, an installation of 0.10.0 is upgraded again during a rebuild. It grows to five servers, heals
     while a pod stays pending, and shrinks to three. The job ends bit-identically.
     """
     with Namespace(node, "upgrade") as space:
-        release = upgraded_during_training(space, "0.9.0", pace_ms=6000, growTo=6)
+        release = upgraded_during_training(space, "0.10.0", pace_ms=6000, growTo=6)
         for change in (upgrade_during_a_rebuild, grow_lose_a_pod_and_shrink):
             start_s = time.monotonic()
             change(release)
