@@ -28,6 +28,7 @@ MAY_READ = re.compile("|".join([r"from (?:date)?time import", *(rf"{owner}\.{nam
 ALLOWED = {
     "paramserver/server/fault_injection/clock.py": "injects clock jumps",
     "paramserver/lab/chaos/run.py": "dates a result",
+    "paramserver/server/waiting_room.py": "dates a founding, which only servers of 0.10.0 compare",
     "paramserver/admin/certificates.py": "dates certificates",
     "paramserver/admin/backup.py": "raises lock tokens by the time since a backup",
     "worker/publish/runs/writer.py": "dates a run's versions",
