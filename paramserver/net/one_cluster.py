@@ -98,8 +98,7 @@ class Search:
         if (chosen := self._evident() or (found[0] if len(found) == 1 else None)) is not None:
             return chosen.description
         if found:
-            clusters = {host: identity_of(one.description) for one in found for host in one.hosts}
-            raise Refusal(Reason.INVALID, mixed(clusters), hint=HINT)
+            raise Refusal(Reason.INVALID, _mixed(found), hint=HINT)
         if self.strangers:
             named = (f"{host} belongs to {cluster}" for host, cluster in self.strangers.items())
             message = f"no server that responds has the cluster name {self._name!r}: {', '.join(sorted(named))}"
@@ -133,15 +132,16 @@ class Search:
         return found
 
 
-def mixed(clusters: Mapping[str, ClusterIdentity]) -> str:
+def _mixed(found: list[_Found]) -> str:
     """Return a message that lists the cluster of each server."""
-    ids = {identity.cluster for identity in clusters.values()}
-    again = len(ids) < len(set(clusters.values()))  # A recreated cluster has the same id as the original.
-    told = [
-        f"{address} to {identity}" + (f" with data directories {_folders(identity)}" if again else "")
-        for address, identity in sorted(clusters.items())
-    ]
-    return f"the servers belong to different clusters: {', '.join(told)}"
+    # A recreated cluster has the same id as the original.
+    again = len({one.description.cluster for one in found}) < len(found)
+    told = []
+    for one in found:
+        identity, name = identity_of(one.description), one.description.name
+        cluster = f"{identity}" + f" ({name!r})" * bool(name) + f" with data directories {_folders(identity)}" * again
+        told += [f"{host} to {cluster}" for host in one.hosts]
+    return f"the servers belong to different clusters: {', '.join(sorted(told))}"
 
 
 def _folders(identity: ClusterIdentity) -> str:

@@ -93,7 +93,8 @@ def judge(
     is_known = all(serving.values()) and all(state.members for state in led.values())
     # An address of no known node, such as that of a removed one, could be any silent member's.
     missed = (mattering - nodes.keys()) | ({0} if holders - nodes.keys() else set())
-    problems += [_why_silent(one, members) for one in silent if one.node in missed or not is_known]
+    absent = [one for one in silent if one.node in missed or not is_known]
+    problems += [_why_silent(one, members) for one in absent]
     level, summary = WARNING if problems else OK, "every group has a working leader"
     if unserved := [group for group, node in serving.items() if not node]:
         level, summary = UNAVAILABLE, f"{_named(unserved)} {'have' if len(unserved) > 1 else 'has'} no working leader"
@@ -102,7 +103,7 @@ def judge(
     peers = [peer for node in nodes.values() if node.pace for peer in node.pace.peers]
     leaders = [nodes[number] for number in set(serving.values()) - {0}]
     lags = {node.node: _lag_seconds(leaders, node.node) for node in responding}
-    summary = f"{len(responding)} of {len(responding) + len(silent)} nodes respond; {summary}"
+    summary = f"{len(responding)} of {len(responding) + len(absent)} nodes respond; {summary}"
     return ClusterHealth(level, summary, problems, serving, lags, _bottleneck(nodes, peers))
 
 

@@ -82,6 +82,11 @@ def test_servers_of_two_clusters_are_rejected_with_their_ids() -> None:
     assert reported.endswith(f"x:1 to {A.hex()[:12]}, y:1 to {A.hex()[:12]}, z:1 to {B.hex()[:12]}")
 
 
+def test_the_error_about_two_clusters_has_the_names_that_the_caller_can_state() -> None:
+    reported = rejection_message({"x:1": named("prod", described(A, "x:1")), "z:1": described(B, "z:1")})
+    assert reported.endswith(f"x:1 to {A.hex()[:12]} ('prod'), z:1 to {B.hex()[:12]}")
+
+
 def test_recreated_cluster_is_distinguished_by_data_directories() -> None:
     """Two servers report the same cluster ID but different data directories. The error lists both sets."""
     before, now = described(A, "x:1", "y:1", life=b"\x11"), described(A, "x:1", "y:1", life=b"\x22")

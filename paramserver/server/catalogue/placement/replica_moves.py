@@ -179,12 +179,14 @@ class Mover:
 
     async def _run(self, key: object, work: Callable[[], Coroutine[Any, Any, bool]]) -> None:
         """Call `work` repeatedly until it returns True, and back off after errors."""
+        logged: set[str] = set()
         try:
             while True:
                 try:
                     over = await work()
                     self._troubles.pop(key, None)
                     self._failures.pop(key, None)
+                    logged.clear()
                     if over:
                         break
                     await asyncio.sleep(POLL_MS / 1000)
@@ -195,7 +197,8 @@ class Mover:
                     log.exception("%s failed", _named(key))
                     trouble = type(error).__name__
                 # A replica that is catching up reports other numbers at every attempt.
-                if re.sub(r"\d+", "", trouble) != re.sub(r"\d+", "", self._troubles.get(key, "")):
+                if (kind := re.sub(r"\d+", "", trouble)) not in logged:
+                    logged.add(kind)
                     log.info("%s: %s", _named(key), trouble)
                 self._troubles[key] = trouble
                 failures = self._failures.get(key, 0)

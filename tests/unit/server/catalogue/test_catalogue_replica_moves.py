@@ -151,6 +151,28 @@ def test_a_move_is_given_up_while_a_call_to_its_vanished_target_still_hangs(capl
     asyncio.run(scenario())
 
 
+def test_troubles_that_alternate_are_logged_once_each(caplog) -> None:
+    """Calls to a dead node alternate between the direct route and a relay, which give different errors."""
+    caplog.set_level("INFO")
+    cluster, troubles = FakeCluster(), ["refused", "the relay failed too"] * 5
+    request_move(cluster)
+
+    async def scenario() -> None:
+        async def fail(*_) -> None:
+            if not troubles:
+                exhausted.set()
+                await asyncio.Event().wait()
+            raise Refusal(Reason.NOT_READY, troubles.pop())
+
+        cluster.create, exhausted = fail, asyncio.Event()
+        (mover := cluster.mover()).poke()
+        await exhausted.wait()
+        mover.end()
+
+    asyncio.run(scenario())
+    assert (caplog.text.count("refused"), caplog.text.count("the relay failed too")) == (1, 1)
+
+
 def test_lagging_learner_is_not_promoted_until_it_catches_up() -> None:
     """The mover reports the learner's progress and keeps the voters unchanged. The move completes once the learner
     has all entries.

@@ -252,3 +252,8 @@ def test_a_node_that_receives_a_replica_is_judged_by_each_of_its_voters(verdict,
     second = with_replicas(second, flushed_index=commit)
     about_group_0 = [one for one in judge([leader, second, third]).problems if " 0 " in one]
     assert [one.rpartition("node 3 ")[2] for one in about_group_0] == [cause] * bool(cause)
+
+
+def test_the_summary_counts_no_stale_address_or_dead_spare():
+    silent = [UnreachableNode("old:1", "refused"), UnreachableNode("spare:1", "refused", 4)]
+    assert judge([*healthy_nodes(), *silent]).summary.startswith("3 of 3 nodes respond")
