@@ -76,7 +76,7 @@ def test_joining_server_is_not_mistaken_for_another_cluster(clusters: dict[str, 
 
 def test_node_whose_address_another_cluster_took_is_unreachable(clusters: dict[str, Cluster]) -> None:
     """A foreign server starts at dead node 2's address. `status` shows node 1 and explains why node 2 is
-    unreachable.
+    unreachable. With both addresses, neither cluster has most of the hosts, so the command names both.
     """
     first = clusters[A]
     lost = first.addresses[2]
@@ -85,7 +85,8 @@ def test_node_whose_address_another_cluster_took_is_unreachable(clusters: dict[s
     other = first.start_child("other", [sys.executable, "-m", "paramserver", "server", "--node", "1", *members])
     try:
         other.await_line("ready", 30)
-        done = command("status", "--json", "--timeout", "10", "--servers", first.endpoints)
+        assert "different clusters" in command("status", "--timeout", "10", "--servers", first.endpoints).stderr
+        done = command("status", "--json", "--timeout", "10", "--servers", first.addresses[1])
         shown = json.loads(done.stdout)
         assert [node["address"] for node in shown["nodes"]] == [first.addresses[1]]
         (missed,) = shown["unreachable"]

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.common.errors import Refusal
+from paramserver.common.errors import Reason, Refusal
 from paramserver.net.identity import ClusterIdentity, check, named_in
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame
@@ -201,19 +201,24 @@ def test_connect_tolerates_a_member_address_taken_by_another_cluster(own_first: 
 
 
 @pytest.mark.usefixtures("client_time")
-def test_a_slow_server_of_the_same_cluster_is_not_waited_for() -> None:
-    """Two of three servers take 60 s to respond. `connect` succeeds within its 0.9 s timeout."""
+@pytest.mark.parametrize("silent", [(3,), (2, 3)])
+def test_silent_servers_of_the_same_cluster_do_not_stop_a_connection(silent: tuple[int, ...]) -> None:
+    """`connect` does not wait for a minority. It waits briefly for a majority, which could be another cluster."""
+    expired = []
 
     class Slow(FakeNetwork):
         async def call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
-            if address != cluster.addresses[1]:
-                await asyncio.sleep(60)
+            if address in map(cluster.addresses.get, silent):
+                await asyncio.sleep(timeout_s)
+                expired.append(address)
+                raise Refusal(Reason.NOT_READY, "no response")
             return await super().call(address, method, request, timeout_s)
 
     cluster = FakeCluster()
     network: Any = partial(Slow, cluster)
     with connect(list(cluster.addresses.values()), network=network, timeout=0.9) as client:
         assert client.cluster == CLUSTER.hex()
+        assert bool(expired) == (len(silent) == 2)
 
 
 def test_older_servers_without_directory_ids_still_work() -> None:
