@@ -153,6 +153,8 @@ def test_a_running_worker_follows_a_cluster_that_restarts_at_new_addresses(site)
         for address, volume in enumerate([site.stop(address) for address in (1, 2, 3)], start=4):
             site.start(address, volume=volume)
         assert client.model("ledger").pull()["pushes"].min() == 1
+    groups, moved = site.stage.nodes[4].server.parts.groups, {f"node{at}:7000" for at in (4, 5, 6)}
+    assert wait_until(lambda: {record.address for record in groups.nodes.values()} == moved, 10)
 
 
 @story("clusters healed", has_members=True)
