@@ -48,8 +48,14 @@ def watch(monkeypatch):
 
 @pytest.mark.parametrize(("kind", "seed", "cases"), RUNS, ids=[run[0] for run in RUNS])
 def test_a_new_view_ends_only_the_streams_of_changed_leases(kind, seed, cases, monkeypatch):
-    """In five kinds of simulation, a view change keeps or rewinds every stream whose lease is unchanged."""
+    """In five kinds of simulation, a view change keeps or rewinds every stream whose lease is unchanged.
+
+    A seed's run shifts with the code, so the following seeds run too if it no longer reaches all cases.
+    """
     counts = watch(monkeypatch)
-    run_one(seed, kind=kind).raise_if_failed()
-    assert counts["ended"] == 0
-    assert [case for case in cases if not counts[case]] == []
+    for one in range(seed, seed + 10):
+        run_one(one, kind=kind).raise_if_failed()
+        assert counts["ended"] == 0
+        if not (missing := [case for case in cases if not counts[case]]):
+            break
+    assert missing == []

@@ -61,7 +61,7 @@ def mock_status(monkeypatch: pytest.MonkeyPatch, *responses: Answer) -> None:
         return responses
 
     monkeypatch.setattr(status, "ask_all", ask_all)
-    monkeypatch.setattr(status, "cluster_of", lambda addresses, timeout_s: None)
+    monkeypatch.setattr(status, "cluster_of", lambda addresses, **_: None)
 
 
 def command(*args: str) -> int:
