@@ -32,7 +32,7 @@ def run(seeds: int | range, *cases: str) -> None:
 
 
 def test_ranks_that_disagree_on_the_plan_apply_nothing() -> None:
-    run(15, "plans rejected", "buffers replaced")
+    run(25, "plans rejected", "buffers replaced")
 
 
 def test_a_held_step_is_applied_only_after_it_is_submitted() -> None:
@@ -49,7 +49,7 @@ def test_a_step_has_one_norm_when_its_contributions_change(seed: int, case: str)
 
 
 def test_a_leader_killed_between_staging_and_release_loses_nothing() -> None:
-    run(5, "leaders killed between staging and release", "staged sums applied", "blocks clipped")
+    run(27, "leaders killed between staging and release", "staged sums applied", "blocks clipped")
 
 
 def test_staged_sums_survive_snapshots() -> None:
@@ -81,7 +81,7 @@ def test_restarted_rank_finishes_partially_applied_step() -> None:
     run(9, OTHER_GRADIENTS, "steps withdrawn")
 
 
-@pytest.mark.parametrize("seed", [72, 85])
+@pytest.mark.parametrize("seed", [51, 85])
 def test_an_elastic_rank_that_was_left_behind_can_withdraw_and_gather(seed: int) -> None:
     run(seed, "rank stood still", "steps withdrawn", "gathers")
 
@@ -89,7 +89,7 @@ def test_an_elastic_rank_that_was_left_behind_can_withdraw_and_gather(seed: int)
 def test_replace_optimizer_stores_mean_gradient_under_faults() -> None:
     """Two seeds pass with the `Replace` optimizer, including a leader kill between staging and releasing a sum."""
     counts: Counter[str] = Counter()
-    for seed in (4, 5):
+    for seed in (4, 18):
         drawn = draw_case(seed, kind=RECIPE)
         report = run_load(drawn, RecipeLoad(seed=seed, load_ms=drawn.options.load_ms, optimizer=Replace()))
         report.raise_if_failed()
