@@ -11,7 +11,7 @@ from paramserver.server.shard.machine.state import Shard
 NAME = "clocks_not_in_snapshot"
 HAZARD = "39: the clocks of asynchronous pushes are missing from snapshots (Y1)"
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_async.py::test_asp_counts_every_push_once",
+    "tests/unit/server/shard/leader/test_shard_async.py::test_a_stored_snapshot_has_the_clocks_of_blocks_and_pins",
 ]
 
 
