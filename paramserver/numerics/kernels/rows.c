@@ -385,8 +385,8 @@ INLINE void update_row(bool c, const Rule r, Py_ssize_t dim, f32 *restrict w, co
 
 VECTORIZED(uint64_t, update,
            (Table table, Rule rule, int64_t step, const i32 *rows, const u64 *hashes, const f32 *gradients,
-            Py_ssize_t n, f32 *before, i64 *old_steps, f32 *scratch, uint32_t *peak),
-           (table, rule, step, rows, hashes, gradients, n, before, old_steps, scratch, peak)) {
+            Py_ssize_t n, f32 *before, i64 *old_steps, f32 *scratch, u32 *peaks),
+           (table, rule, step, rows, hashes, gradients, n, before, old_steps, scratch, peaks)) {
     const Py_ssize_t dim = table.dim, width = table.width;
     /* Each stage handles a few rows that fit in the L1 cache, so that the CPU overlaps the work of several rows. */
     const Py_ssize_t most = 1 + Py_MIN(31, 1024 / width);
@@ -401,8 +401,10 @@ VECTORIZED(uint64_t, update,
                 memset(old + dim, 0, 4 * (width - dim));
                 if (rows[i] >= 0) copy(table.values + rows[i] * width, old, width);
             } else {
-                copy(old, table.values + rows[i] * width, width);
-                change -= fingerprint(table.multipliers, width, hashes[i], old_steps[i], old);
+                /* A wide load from the copy would have to wait until the narrower stores had reached the cache. */
+                const f32 *row = table.values + rows[i] * width;
+                change -= fingerprint(table.multipliers, width, hashes[i], old_steps[i], row);
+                copy(old, row, width);
             }
         }
         bool careful = wary && (has_tiny(gradients + at * dim, (end - at) * dim, TINY_GRADIENT) ||
@@ -411,6 +413,7 @@ VECTORIZED(uint64_t, update,
             if (i + most < n && rows[i + most] >= 0) {
                 prefetch(table.values + rows[i + most] * width, width);
                 __builtin_prefetch(table.steps + rows[i + most]);
+                prefetch(gradients + (i + most) * dim, dim);
             }
             if (rows[i] < 0) continue;
             if (careful) update_row(true, rule, dim, table.values + rows[i] * width, gradients + i * dim, scratch);
@@ -419,8 +422,9 @@ VECTORIZED(uint64_t, update,
         for (Py_ssize_t i = at; i < end; i++) {
             if (rows[i] < 0) continue;
             table.steps[rows[i]] = step;
-            change += fingerprint(table.multipliers, width, hashes[i], step, table.values + rows[i] * width);
-            *peak = peak_of(table.values + rows[i] * width, width, *peak);
+            const f32 *row = table.values + rows[i] * width;
+            change += fingerprint(table.multipliers, width, hashes[i], step, row);
+            EACH(j, width) peaks[j] = Py_MAX(peaks[j], magnitude(row[j]));
         }
     }
     return change;
@@ -449,12 +453,13 @@ static PyObject *rows_update(PyObject *module, PyObject *args) {
     if (r.formula < SGD || r.formula > FTRL_ANY_RATE || table.dim + slots[r.formula] > table.width)
         return invalid("the rows have no room for this optimizer");
     if (!all_between(rows, n, -1, table.capacity)) return invalid("a row number is out of range");
-    f32 *scratch = PyMem_Malloc(4 * table.dim);
+    f32 *scratch = PyMem_Calloc(table.dim + table.width, 4);
     if (!scratch) return PyErr_NoMemory();
+    f32 *peaks = scratch + table.dim; /* The largest magnitude in each column. */
     uint64_t sum;
-    uint32_t peak = 0;
     WITHOUT_GIL(4 * n * table.width,
-                sum = update(table, r, step, rows, hashes, gradients, n, before, steps, scratch, &peak));
+                sum = update(table, r, step, rows, hashes, gradients, n, before, steps, scratch, (u32 *)peaks));
+    uint32_t peak = peak_of(peaks, table.width, 0);
     PyMem_Free(scratch);
     return Py_BuildValue("Ki", (unsigned long long)sum, peak < INFINITE);
 }
