@@ -126,6 +126,10 @@ class ApplyOnlyState:
     """Bit n is set once part n of the initial values has arrived. Part 0 is the weights, and part n is the n-th slot.
     """
 
+    def with_scalars(self, scalars: tuple[float, ...]) -> ApplyOnlyState:
+        """This runs in every step, for which `replace` is too slow."""
+        return ApplyOnlyState(self.slots, scalars, self.initial_epoch, self.parts)
+
     def digest_with(self, version: int, weights: Flat | None) -> bytes:
         """Return the digest of a dense block that has this optimizer state."""
         arrays = () if weights is None else (weights, *self.slots)
@@ -163,6 +167,7 @@ class Shard:
 
     __slots__ = (
         "_borrowed",
+        "_dense_bytes",
         "_optimizer",
         "block_versions",
         "compares_crcs",
@@ -206,6 +211,8 @@ class Shard:
         replicated state. It is replaced atomically, so any thread may read it.
         """
         self._optimizer = info.create.spec.optimizer
+        trained = info.layout.elements_in(below(info.numbers, info.layout.trained_blocks)) * FLOAT.itemsize
+        self._dense_bytes = 2 * self.weight_bytes() + trained * self.slots
 
     @property
     def lowest_version(self) -> int:
@@ -442,7 +449,7 @@ class Shard:
 
     def _count_step(self, index: int, norm: float | None, contributors: int) -> None:
         if norm is not None:
-            self.private[index] = replace(self.private[index], scalars=(norm, *self.private[index].scalars[1:]))
+            self.private[index] = self.private[index].with_scalars((norm, *self.private[index].scalars[1:]))
         self._tick(index, contributors)
 
     def _tick(self, index: int, contributors: int) -> None:
@@ -450,7 +457,7 @@ class Shard:
         if self.block_versions[index].clocks:
             scalars = list(self.private[index].scalars)
             scalars[contributors.bit_length() - 1 - self.info.create.spec.ranks] += 1
-            self.private[index] = replace(self.private[index], scalars=tuple(scalars))
+            self.private[index] = self.private[index].with_scalars(tuple(scalars))
 
     def _fresh(self, block: BlockVersion) -> Flat:
         """Allocate the array for the next version's weights."""
@@ -471,7 +478,8 @@ class Shard:
         """`between` has the versions that a batch passed through, which no reader has seen."""
         before = self.block_versions[index]
         previous, previous_crc = between[-1] if between else self._current(index)
-        self._release(index, tuple(one for one in _buffers(before) if one is not previous))
+        if self._borrowed is not None:
+            self._release(index, tuple(one for one in _buffers(before) if one is not previous))
         if self.staged[index] is not None:
             self.stage(index, None)
         weights.flags.writeable = previous.flags.writeable = False
@@ -575,10 +583,7 @@ class Shard:
 
     def size_bytes(self) -> int:
         """Return the shard's size, including pinned data, as if every block had two versions and its slots."""
-        layout, numbers = self.info.layout, self.info.numbers
-        weights = self.weight_bytes()
-        trained = layout.elements_in(below(numbers, layout.trained_blocks)) * FLOAT.itemsize
-        return 2 * weights + trained * self.slots + self.kept_bytes() + self.values.nbytes
+        return self._dense_bytes + self.kept_bytes() + self.values.nbytes
 
     def staged_bytes_max(self) -> int:
         """Return the memory that staged sums can use during a step."""
