@@ -133,7 +133,9 @@ class Accidents(Scene):
                 stage.stop(original.home)
             elif original and stage.is_calm() and len(servers) > 1:
                 server, peers = servers[original], [peer for one, peer in servers.items() if one is not original]
-                if all(_hears(server, peer) and _hears(peer, server) for peer in peers):
+                # A server that joins meanwhile may meet the clone first.
+                is_complete = all(truth.mounted[one].cluster for one in stage.running(self.site))
+                if is_complete and all(_hears(server, peer) and _hears(peer, server) for peer in peers):
                     truth.exposed_clones.add(volume)
             for _ in range(self.random.choice(ABORTED_STARTS)):
                 self._start_and_kill(volume)
