@@ -6,7 +6,7 @@ from paramserver.server.catalogue.placement.healing import Planner
 
 NAME = "healing_guesses_unknown_zone"
 HAZARD = "22: a voter that misses one survey makes healing move a healthy replica"
-CAUGHT_BY = ["tests/simulation/test_simulation_healing.py::test_a_voter_of_unknown_zone_moves_no_other_voter"]
+CAUGHT_BY = ["tests/simulation/test_simulation_healing.py::test_script[missed voter]"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,18 +7,22 @@ machines stopped, so that the faults of a seed add up. No episode loses a majori
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import combinations
 
+from paramserver.consensus.core.interface import GroupId
 from paramserver.consensus.simulation.errors import Violated
+from paramserver.consensus.simulation.schedule import stream
 from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.lab.simulation.impaired.machines import Processor, Victim
 from paramserver.lab.simulation.impaired.scenario import Impairment
 from paramserver.lab.simulation.unattended.fleet import HEALING_S, Fleet
 from paramserver.lab.simulation.unattended.machines import DISK, Machine
-from paramserver.lab.simulation.unattended.oracle import is_unfit
+from paramserver.lab.simulation.unattended.oracle import LARGE_GROUP, is_unfit
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
-from paramserver.lab.simulation.unattended.scenario import HEAL_AFTER_S
+from paramserver.lab.simulation.unattended.scenario import HEAL_AFTER_S, Place
 from paramserver.lab.simulation.unattended.world import DATA_DIRECTORY
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.state import NodeState
@@ -222,6 +226,36 @@ def only_the_metadata_leader_loses_a_server(fleet: Fleet) -> bool:
             raise Violated(f"healing moved a voter of group {moved[0]} that kept up with its leader")
     world.network.heal(links)
     return True
+
+
+@episode
+def the_survey_misses_the_only_voter_in_a_zone(fleet: Fleet) -> bool:
+    """It keeps up with its own leader. While its zone is unknown, a move into that zone would seem to help."""
+    world = fleet.world
+    if len({place.zone for place in fleet.places.values()}) < 2:
+        return False
+    fleet.calm_down()
+    here = fleet.leader(CATALOGUE_GROUP)
+    for group in world.groups:
+        voters, before = fleet.oracle.healthy_voters(group), world.configuration(group)
+        zones = Counter(voter.config.zone for voter in voters)
+        lone = min(voters, key=lambda voter: zones[voter.config.zone])
+        are_distinct = len({here, lone, fleet.leader(group)}) == 3
+        if len(zones) == 2 and are_distinct and fleet.oracle.survives_loss_of([lone]):
+            links = [(here.node, lone.node), (lone.node, here.node)]
+            fleet.note("a broken link", here, lone)
+            world.network.cut(links)
+            with fleet.stalling():
+                is_cut_off = wait_until(partial(_leads, fleet, here, group), 2 * HEAL_AFTER_S, 0.1)
+            if not is_cut_off and world.configuration(group) != before:
+                raise Violated(f"healing changed group {group}, whose voters all kept up with its leader")
+            world.network.heal(links)
+            return True
+    return False
+
+
+def _leads(fleet: Fleet, machine: Machine, group: GroupId) -> bool:
+    return fleet.world.leader(group) is machine.server
 
 
 @episode
@@ -615,11 +649,28 @@ def play(fleet: Fleet, name: str) -> bool:
     return True
 
 
+def draw_opening(seed: int, places: Sequence[Place], founders: int) -> str:
+    """Return an episode that is hard only for a cluster like this one, or "". Uniform draws rarely pair the two."""
+    spares, zones = places[founders:], len({place.zone for place in places})
+    is_hard = {
+        "a_leader_cannot_reach_a_spare": sum(not spare.is_small for spare in spares) >= 2,
+        "a_server_crashes_in_a_loop": zones > 2 or founders >= LARGE_GROUP,
+        "a_server_dies": bool(spares) and all(spare.is_small for spare in spares),
+        "several_servers_die_at_once": founders >= LARGE_GROUP,
+        "the_survey_misses_the_only_voter_in_a_zone": zones == 2,
+    }
+    source, names = stream(seed, "unattended opening"), [name for name, holds in is_hard.items() if holds]
+    return source.choice(names) if names and source.random() < 0.5 else ""
+
+
 def play_at_random(fleet: Fleet) -> None:
     """Run two or three episodes, or one long one."""
-    names, left = [*EPISODES, *COMMON], fleet.random.choice((2, 2, 3))
-    if len(fleet.places) >= 2 * len(fleet.world.founders):  # Few clusters can outlive all their founders.
+    names, left, founders = [*EPISODES, *COMMON], fleet.random.choice((2, 2, 3)), len(fleet.world.founders)
+    if opening := draw_opening(fleet.world.seed, list(fleet.places.values()), founders):
+        left -= play(fleet, opening)
+    elif len(fleet.places) >= 2 * founders:  # Few clusters can outlive all their founders.
         left -= play(fleet, fleet.random.choice(WITHOUT_FOUNDERS))
     while left > 0:
-        if play(fleet, name := fleet.random.choice(names)):
+        returns = len(fleet.stopped()) > 1 and fleet.random.random() < 0.5
+        if play(fleet, name := "the_first_stopped_server_returns" if returns else fleet.random.choice(names)):
             left -= 3 if name in LONG else 1

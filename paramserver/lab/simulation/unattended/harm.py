@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from paramserver.consensus.core.configuration import node_of
-from paramserver.consensus.core.interface import NodeId
+from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.simulation.errors import Violated
-from paramserver.lab.simulation.unattended.oracle import Conditions
+from paramserver.lab.simulation.unattended.oracle import Conditions, holds_model
 from paramserver.lab.simulation.unattended.world import World
 from paramserver.server.catalogue.placement.records import Move, Placement
 from paramserver.server.catalogue.state import NodeRecord, NodeState
 
 COPIES_MAX = 4
+SURVEY_AGE_S = 2.5
+"""How long healing may still take a group for empty after it has received a model."""
 
 
 class Harm:
@@ -19,6 +21,8 @@ class Harm:
         self._conditions = conditions
         self._members: dict[NodeId, NodeRecord] = {}
         self._next_move = 1
+        self._empty_s: dict[GroupId, float] = {}
+        """When each group was last seen without a part of a model."""
         self.may_found_again = False
         """Whether the cluster is cut off from its empty founders, which then cannot know that it exists."""
 
@@ -26,6 +30,7 @@ class Harm:
         self._watch_impostors()
         if (placement := self._world.placement()) is None:
             return
+        self._watch_models()
         for move in placement.moves.values():
             if move.move >= self._next_move and move.is_healing:
                 self._watch_new_move(move)
@@ -43,6 +48,11 @@ class Harm:
                 if machine.server.parts.catalogue.next_model > 1:
                     raise Violated("a second cluster served a worker of the first")
 
+    def _watch_models(self) -> None:
+        self._empty_s |= {
+            group: self._world.now_s for group in self._world.groups if not holds_model(self._world, group)
+        }
+
     def _watch_new_move(self, move: Move) -> None:
         counts = self._world.counts
         counts[
@@ -53,6 +63,9 @@ class Harm:
                 f"healing moves a replica of group {move.group} from or to node {min(protected)}, which is in "
                 "maintenance"
             )
+        small = [server.config.node for machine, server in self._world.servers().items() if machine.memory]
+        if move.to_node in small and self._world.now_s - self._empty_s.get(move.group, 0) > SURVEY_AGE_S:
+            raise Violated(f"healing moves a replica of group {move.group} to node {move.to_node}, which has no room")
 
     def _watch_nodes(self, placement: Placement) -> None:
         members = {number: node for number, node in placement.nodes.items() if node.state is not NodeState.REMOVED}

@@ -41,6 +41,12 @@ def is_unfit(machine: Machine) -> bool:
     return machine.server is None or not machine.server.runtime.fitness.verdict.awaited
 
 
+def holds_model(world: World, group: GroupId) -> bool:
+    leader = world.leader(group)
+    state = None if leader is None else leader.parts.groups.hosted[group].machine
+    return isinstance(state, ShardMachine) and bool(state.shards)
+
+
 class Safety(NamedTuple):
     survives_a_zone: bool
     survives_a_machine: bool
@@ -152,6 +158,4 @@ class Oracle:
 
     def has_room(self, machine: Machine, group: GroupId) -> bool:
         """A small server can receive a replica only while the group holds no part of a model."""
-        leader = self._world.leader(group)
-        state = None if leader is None else leader.parts.groups.hosted[group].machine
-        return not (machine.memory and isinstance(state, ShardMachine) and state.shards)
+        return not (machine.memory and holds_model(self._world, group))

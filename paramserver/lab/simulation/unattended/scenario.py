@@ -23,6 +23,7 @@ RUNS = ((STEP,), (STEP,), (STEP,), (STEP, WRITE), (STEP, DELETE), (STEP, WRITE, 
 """The job's ticks are drawn from these. It never pauses between two edits."""
 RUNS_MAX = 1000
 ZONES = "abc"
+TWO_ZONES_SHARE = 0.3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,7 +104,10 @@ def _draw_places(source: random.Random, count: int, founders: int) -> tuple[Plac
         [Place(zone=domain, machine=f"{domain}{source.choice('12')}") for domain in domains],
     )
     automatic_from = source.choice((0, founders, count, count))
-    return tuple(
+    places = tuple(
         replace(place, joins_automatically=at >= automatic_from, is_small=at >= founders and source.random() < 0.15)
         for at, place in enumerate(source.choice(layouts))
     )
+    if source.random() < TWO_ZONES_SHARE:
+        return tuple(replace(place, zone=place.zone.replace("c", "b")) for place in places)
+    return places

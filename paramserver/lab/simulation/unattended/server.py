@@ -284,6 +284,9 @@ class Server(Process):
 
     def _announce(self) -> None:
         self.is_ready = True
+        introductions = self.transport.introductions
+        if introductions.refusals and not introductions.confirmed and not self.parts.catalogue_leader.leads:
+            self._world.alarm(f"node {self.config.node} reports that it is ready, although no peer accepts it")
 
     def _tick_later(self, delay_ms: int = 0) -> None:
         """Schedule a tick. The earliest of the scheduled ticks cancels the others."""
