@@ -37,7 +37,7 @@ os.environ.update(
 from paramserver.processes import child as processes  # noqa: E402
 from paramserver.processes.child import spawn  # noqa: E402
 from paramserver.processes.patience import Patience  # noqa: E402
-from tests import crashes, gpu, protocols, recording, sampling  # noqa: E402
+from tests import cpu_time, crashes, gpu, protocols, recording, sampling  # noqa: E402
 from tests.mutations import catalogue  # noqa: E402
 from tests.process.forks import Forks  # noqa: E402
 
@@ -68,6 +68,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "slow: make test-slow runs it; the default outside tests/quick.txt")
     config.addinivalue_line("markers", "rotating(count, among=None): CI runs this many cases, and the rest are long")
     config.addinivalue_line("markers", "each_value: CI runs each value of each parameter, but not each combination")
+    config.pluginmanager.register(cpu_time)
     config.pluginmanager.register(crashes)
     config.pluginmanager.register(gpu)
     config.pluginmanager.register(recording)

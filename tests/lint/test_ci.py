@@ -16,6 +16,7 @@ echo "1.50s call     tests/$target.py::test_one"
 echo "rotating samples: to repeat them, set IT"
 if [ -n "$PYTEST_RECORD" ]; then
     printf '1.5\\tpassed\\ttests/%s/test_it.py::test_one[a/b]\\n' unit/a/b unit/a process >> "$PYTEST_RECORD.durations"
+    printf '1.5\\ttests/%s/test_it.py::test_one[a/b]\\n' unit/a/b unit/a process >> "$PYTEST_CPU"
 fi
 echo "SKIPPED [2] tests/one.py:3: ${SKIP:-this CPU has no avx512}"
 [ "$target" != "$KILLED" ] || kill -9 $PPID
@@ -71,12 +72,11 @@ def test_an_unknown_part_runs_nothing(tmp_path):
     assert (done.returncode, called) == (2, [])
 
 
-def test_the_summary_has_the_time_per_directory_and_file(tmp_path):
+def test_the_summary_has_the_cpu_time_per_directory_and_file(tmp_path):
     done, _, called = run_ci(tmp_path, "core")
-    summary = [" ".join(line.split()) for line in done.stdout.partition("=== Time per directory")[2].splitlines()]
-    count = len(called)
-    once, twice = f"{1.5 * count} s {count} tests", f"{3.0 * count} s {2 * count} tests"
-    assert summary[1:4] == [f"{twice} tests/unit/a", f"{once} tests/process", "=== The costliest files"]
+    summary = [" ".join(line.split()) for line in done.stdout.partition("=== CPU time per directory")[2].splitlines()]
+    once, twice, thrice = (f"{1.5 * times * len(called)} s" for times in (1, 2, 3))
+    assert summary[1:4] == [f"{thrice} all tests", f"{twice} tests/unit/a", f"{once} tests/process"]
     assert f"{once} tests/unit/a/b/test_it.py" in summary
     assert summary.count("rotating samples: to repeat them, set IT") == 1
 
@@ -86,7 +86,7 @@ def test_kept_logs_do_not_count_in_the_next_run(tmp_path):
     assert run_ci(tmp_path, CI_LOGS=str(logs))[0].returncode == 0
     done, table, _ = run_ci(tmp_path, CI_LOGS=str(logs), KILLED="test-cuda")
     assert (done.returncode, table["test-cuda"]) == (1, "MISSING")
-    assert len((logs / "test-slow.durations").read_text().splitlines()) == 3
+    assert [len((logs / f"test-slow.{kind}").read_text().splitlines()) for kind in ("durations", "cpu")] == [3, 3]
 
 
 def test_each_duration_and_failure_is_recorded_once(tmp_path):
@@ -97,6 +97,20 @@ def test_each_duration_and_failure_is_recorded_once(tmp_path):
     rows = [line.split("\t")[1:] for line in (tmp_path / "it.durations").read_text().splitlines()]
     assert rows == [["passed", "test_it.py::test_good"], ["failed", "test_it.py::test_bad"]]
     assert "ValueError: the cause" in (tmp_path / "it.failures").read_text()
+
+
+def test_the_cpu_time_of_a_running_grandchild_counts_once_for_its_file(tmp_path):
+    """The grandchild computes until it has used a second, and lives on during the second file."""
+    busy = "import sys, time\nwhile time.process_time() < 1: pass\nprint(flush=True)\nsys.stdin.read()"
+    start = f"Popen(['sh', '-c', '\"$@\"; :', '-', sys.executable, '-c', {busy!r}], stdin=PIPE, stdout=PIPE)"
+    test = f"import sys\nfrom subprocess import PIPE, Popen\ndef test_it():\n sys.child = {start}\n"
+    (tmp_path / "test_busy.py").write_text(test + " sys.child.stdout.readline()\n")
+    (tmp_path / "test_idle.py").write_text("import sys\ndef test_it(): sys.child.communicate()\n")
+    environment = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_CPU": "cpu"}
+    subprocess.run([sys.executable, "-m", "pytest", "-p", "tests.cpu_time"], cwd=tmp_path, env=environment, check=True)
+    rows = (line.split("\t") for line in (tmp_path / "cpu").read_text().splitlines())
+    used_s = {test: float(seconds) for seconds, test in rows}
+    assert used_s["test_busy.py::test_it"] > 0.9 > used_s["test_idle.py::test_it"]
 
 
 @pytest.mark.parametrize("target", ["test", "test-slow", "test-nvrtc"])

@@ -4,6 +4,7 @@ Its arguments are further modules to import. It imports nothing until the first 
 """
 
 import ast
+import contextlib
 import fcntl
 import gc
 import importlib
@@ -46,9 +47,18 @@ def serve(listener):
             try:
                 for descriptor in descriptors:
                     os.close(descriptor)
-                client.send(b"%d" % os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+                _, status, usage = os.wait4(child, 0)
+                record_cpu_time(usage.ru_utime + usage.ru_stime, ast.literal_eval(request.decode())[2])
+                client.send(b"%d" % os.waitstatus_to_exitcode(status))
             finally:
                 os._exit(0)
+
+
+def record_cpu_time(seconds, environment):
+    """A fork does not descend from its test, so tests/cpu_time.py cannot count it."""
+    if (path := environment.get("PYTEST_CPU")) and (test := environment.get("PYTEST_CURRENT_TEST")):
+        with contextlib.suppress(OSError), open(path, "a", encoding="utf-8", errors="backslashreplace") as file:
+            file.write(f"{seconds:.2f}\t{test.rpartition(' ')[0]}\n")
 
 
 def tie_to(lifeline, client):
