@@ -141,7 +141,8 @@ class Ending:
         return self._checks.shortfall(key) or ("a replica is still moving" if placement.moves else "")
 
     def _work(self) -> None:
-        for _ in range(3):  # A lease of an earlier worker may still run.
+        # A lease of an earlier worker may still run, and a second cluster that is just being founded must first yield.
+        for _ in range(2 * HEAL_AFTER_S):
             if not (error := self._people.visit(self._site)):
                 return
             sleep(1)

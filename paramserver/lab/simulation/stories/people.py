@@ -178,11 +178,16 @@ class People:
                 problem = ""
             except ParameterServerError as error:
                 problem = str(error)
-        is_unique = sum(cluster.site == site.name for cluster in self._truth.clusters.values()) == 1
-        if site.cluster_name and is_unique and "different clusters" in problem:
+        if site.cluster_name and "different clusters" in problem and self._has_one_cluster(site):
             raise Violated("no confusion: a host of another cluster stops a worker that states its cluster's name")
         self._with_session -= {site} if has_session else set()
         return problem
+
+    def _has_one_cluster(self, site: Site) -> bool:
+        """Founders that have just confirmed each other are a cluster too, although it has no id yet."""
+        keys = {key for key, cluster in self._truth.clusters.items() if cluster.site == site.name}
+        identities = [server.disk.identity for server in _servers(self._stage.running(site))]
+        return len(keys) == 1 and not any(one.activated and not one.joined and not one.founding for one in identities)
 
     def _connect(self, site: Site, client: SimulatedClient, *, has_session: bool) -> bytes:
         """Connect, check that the worker had a reason to choose its cluster, and return that cluster."""
