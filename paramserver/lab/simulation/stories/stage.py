@@ -119,6 +119,7 @@ class Stage(Pool):
         how = "loses power" if vanishes else "is killed"
         self.tell(f"{site.name}: {volume.name} at address {machine.node} {how}" + ", and stays listed" * (not unlisted))
         self.truth.watch()
+        self.truth.exposed_clones -= {clone for clone in self.truth.exposed_clones if clone.original is volume}
         (machine.cut_power if vanishes else machine.kill)("the story")
         if unlisted and machine in site.hosts:
             site.hosts.remove(machine)
