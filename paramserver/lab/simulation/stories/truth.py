@@ -182,7 +182,9 @@ class Truth:
         for node in sorted(introductions.confirmed - self._accepted[server]):
             self._accepted[server].add(node)
             peers = [peer for peer in servers if peer.uuid == introductions.known(node)]
-            # The handshake does not show which of two running copies it has reached.
+            # The handshake does not show which of two running copies it has reached. If a copy has accepted this
+            # server, the story ends, and the original must not be blamed for it.
+            peers.sort(key=lambda peer: peer.original is None)
             for peer in peers if len(peers) == 1 else [peer for peer in peers if self._accepts(servers[peer], server)]:
                 self._accepts_run(peer, volume)
                 self._accepts_run(volume, peer)
