@@ -11,6 +11,7 @@ from paramserver.lab.simulation.stories.people import People
 from paramserver.lab.simulation.stories.run import run_story_case
 from paramserver.lab.simulation.stories.stage import Stage
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
+from paramserver.server.features import JOINING
 from paramserver.server.membership.standing import Standing
 from paramserver.v1 import paramserver_pb2 as pb
 
@@ -214,6 +215,18 @@ def init_until_the_first_founder_has_its_number(site):
 def test_init_survives_the_loss_of_a_founder(site):
     init_until_the_first_founder_has_its_number(site)
     site.stage.truth.lose(site.stop(3))
+
+
+@story("clusters healed")
+def test_a_later_server_knows_the_features_of_a_founder_that_was_lost_at_once(site):
+    """As the metadata leader, it would otherwise admit no server in the founder's place."""
+    init_until_the_first_founder_has_its_number(site)
+    site.stage.truth.lose(site.stop(3))
+    site.await_ready(1, 2)
+    site.start(4)
+    site.await_ready(4)
+    leader = site.stage.nodes[4].server.parts.catalogue_leader
+    assert wait_until(lambda: not leader.lacking(JOINING), 1.5)
 
 
 @story("foundings repeated", "directories set aside")

@@ -74,11 +74,15 @@ class NodeFeatures:
         return frozenset(node for node, names in missing.items() if any(not self.lacking(name) for name in names))
 
     def reported(self, node: NodeRecord) -> frozenset[str]:
-        """Return the features of a node that is connected with this data directory, or else the empty set."""
+        """Return the features that this node knows of that data directory, unless the record may be newer.
+
+        A founder that was lost at once is known only to the other founders, who must tell the nodes that join later.
+        """
         if node.node == self._parts.groups.node:
             return self._own
-        is_connected = node.node in self._connected() and self._introductions.known(node.node) == node.node_uuid
-        return (is_connected and self._introductions.features_of(node.node)) or frozenset()
+        is_newest = node.node in self._connected() or not self._parts.catalogue.placement.facts.of(node).features
+        is_known = self._introductions.known(node.node) == node.node_uuid
+        return (is_newest and is_known and self._introductions.features_of(node.node)) or frozenset()
 
     def _of_peers(self) -> dict[NodeId, frozenset[str] | None]:
         """Return the features of each other node, or None if they are unknown. Any thread may call this."""

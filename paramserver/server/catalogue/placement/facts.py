@@ -24,7 +24,7 @@ class Founding:
 
 @dataclass(frozen=True, slots=True)
 class NodeFacts:
-    """The facts about one data directory. `features` is empty until the node has first connected to a leader."""
+    """The facts about one data directory. `features` is empty until a leader has known them."""
 
     node: NodeId
     node_uuid: bytes

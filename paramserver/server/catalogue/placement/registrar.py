@@ -27,7 +27,7 @@ class Witness(Protocol):
         """Return whether every node with replicas understands the facts."""
 
     def reported_features(self, node: NodeRecord) -> frozenset[str]:
-        """Return the features of a node that is connected with this data directory, or else the empty set."""
+        """Return the features to record for this data directory, or the empty set to keep the record."""
 
     def outdated_nodes(self) -> frozenset[NodeId]:
         """Return the nodes that lack a feature which the cluster may use, and so must not receive replicas."""
