@@ -52,7 +52,8 @@ def test_the_gallery_lists_every_example():
 
 @pytest.mark.rotating(2, among="examples with kills")
 def test_federated_clients_learn_all_digits(run):
-    result, _ = run("federated", 4, "round 0/", "--rounds", "30", "--server", "adam", kill_worker=True)
+    """The first rounds do not need rank 0, so its first line of progress may be that of a later round."""
+    result, _ = run("federated", 4, ": accuracy", "--rounds", "30", "--server", "adam", kill_worker=True)
     assert result["federated"] > 85
 
 
