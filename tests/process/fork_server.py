@@ -7,6 +7,7 @@ when its parent ends.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import gc
 import importlib
@@ -39,9 +40,16 @@ def fork() -> int:
     return child
 
 
+def reap(*_: object) -> None:
+    """Add the CPU time of finished children to this process's. The kernel discards it if SIGCHLD is ignored."""
+    with contextlib.suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
+
+
 def serve() -> tuple[dict[str, Any], list[int]]:
     """Fork for each request. Only the child returns, with the request and its descriptors."""
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # The kernel then reaps the children.
+    signal.signal(signal.SIGCHLD, reap)
     with socket.socket(fileno=os.dup(0)) as requests:
         while True:
             request, descriptors, _, _ = socket.recv_fds(requests, REQUEST_BYTES_MAX, 3)

@@ -79,3 +79,15 @@ def test_a_warning_does_not_split_a_printed_line(tmp_path: Path) -> None:
     child = Child("prints", [sys.executable, "-c", code], tmp_path / "prints.log")
     child.start()
     assert (child.wait(60), child.output()) == (0, "warning\nheld: False\n")
+
+
+@pytest.mark.usefixtures("forks")
+def test_the_fork_server_keeps_the_cpu_time_of_a_finished_fork(tmp_path: Path) -> None:
+    """Otherwise `.ci/run` would report almost no CPU time for tests that start and stop their servers."""
+
+    def stat(pid: int | str | None) -> list[str]:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+
+    with Cluster(1, folder=tmp_path, options=SMALL) as cluster:
+        fork_server = stat(stat(cluster.servers[1].pid)[1])[1]
+    wait_for(lambda: any(map(int, stat(fork_server)[13:15])), "cutime or cstime", 30)
