@@ -7,6 +7,7 @@ import runpy
 import sys
 
 from paramserver.lab.cluster import PARAMSERVER, Cluster
+from paramserver.server.catalogue.models import table_groups
 
 
 class EveryGroupCluster(Cluster):
@@ -14,9 +15,11 @@ class EveryGroupCluster(Cluster):
         return [sys.executable, "-m", __name__, *super()._server_command(node)[len(PARAMSERVER) :]]
 
 
-if __name__ == "__main__":
-    from paramserver.server.catalogue.models import table_groups
+def divide_all_tables(patch):
+    patch(table_groups, "usable_parts", len)
+    patch(table_groups, "SMALL_BYTES", 0)
 
-    table_groups.usable_parts = len
-    table_groups.SMALL_BYTES = 0
+
+if __name__ == "__main__":
+    divide_all_tables(setattr)
     runpy.run_module("paramserver", run_name="__main__")

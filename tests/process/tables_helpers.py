@@ -22,3 +22,7 @@ def opened(client, name, rank=0, tables=None, **options):
 
 def ones(keys, value=1.0):
     return {"ids": (keys, np.full((*np.shape(keys), DIM), value, np.float32))}
+
+
+def first_column(model, keys, **options):
+    return model.tables["ids"].lookup(keys, **options)[..., 0].tolist()

@@ -1,4 +1,4 @@
-"""A backup taken during training is a consistent cut: it never contains an effect without its cause."""
+"""A backup stays a consistent cut when real leaders are killed, and when its files are written slowly."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-import numpy as np
 import pytest
 
 import paramserver
@@ -21,20 +20,11 @@ from paramserver.admin.requests import Admin
 from paramserver.cli.cluster.backup import ProgressLines
 from paramserver.lab.cluster import Cluster
 from paramserver.worker.checkpoint import files
+from tests.process.backup_helpers import ONES, two_models
 from tests.process.small import SMALL
 from tests.process.training import PATIENT_S
 
-ELEMENTS, BACKUPS, LEAST = 60_000, 5, 3
-
 OPTIONS = replace(SMALL, flags=(*SMALL.flags, "--groups", "3"))
-ONES = {"w": np.ones(ELEMENTS, np.float32)}
-
-
-def two_models(client: paramserver.Client) -> list[paramserver.Model]:
-    return [
-        client.model(name, ONES, optimizer=paramserver.adam(0.1), ranks=1, rank=0, initial=ONES)
-        for name in ("first", "second")
-    ]
 
 
 def create_backup(cluster: Cluster, directory: Path) -> backup_folder.Manifest:
@@ -42,38 +32,6 @@ def create_backup(cluster: Cluster, directory: Path) -> backup_folder.Manifest:
         return backup.create(
             client, Admin(list(cluster.addresses.values())), to, timeout_s=PATIENT_S, report=ProgressLines(sys.stdout)
         )
-
-
-@pytest.mark.timeout(120)
-def test_backup_preserves_order_of_updates_across_models(tmp_path: Path) -> None:
-    """A loop steps one model, steps another and publishes. In each of five backups, the versions reflect that order."""
-    stop, rounds = threading.Event(), []
-    with Cluster(1, folder=tmp_path / "cluster", options=OPTIONS) as cluster, ThreadPoolExecutor(1) as threads:
-        cluster.await_leaders(range(4))
-        with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
-            models = two_models(client)
-
-            def train() -> None:
-                with paramserver.Publisher(client, "policy", keep=1) as publisher:
-                    while not stop.is_set():
-                        for model in models:
-                            weights = model.push_pull(ONES).result()
-                        publisher.publish({"w": weights["w"][:100]}, version=models[0].step)
-                        rounds.append(models[0].step)
-
-            training = threads.submit(train)
-            try:
-                for number in range(BACKUPS):
-                    cluster.wait_for(lambda least=LEAST * (number + 1): len(rounds) >= least, "steps", 60)
-                    before = rounds[-1]
-                    manifest = create_backup(cluster, tmp_path / str(number))
-                    steps = {model.name: model.step for model in manifest.models}
-                    assert steps["first"] - steps["second"] in (0, 1)
-                    assert steps["second"] - max(record.version for record in manifest.published) in (0, 1)
-                    assert before <= steps["second"] <= rounds[-1] + 1
-            finally:
-                stop.set()
-            training.result()
 
 
 @pytest.mark.timeout(120)
@@ -106,7 +64,7 @@ def test_backup_survives_leader_kills(tmp_path: Path) -> None:
 
             training, save = threads.submit(train), backup._save
             try:
-                cluster.wait_for(lambda: len(trained) >= LEAST, "steps", 60)
+                cluster.wait_for(lambda: len(trained) >= 3, "steps", 60)
                 with patch.object(backup, "_save", kill_and_save):
                     manifest = create_backup(cluster, tmp_path / "backup")
             finally:
@@ -128,12 +86,9 @@ def test_backup_survives_leader_kills(tmp_path: Path) -> None:
 
 @pytest.fixture(scope="module")
 def idle_cluster() -> Iterator[tuple[Cluster, paramserver.Client]]:
-    """An idle cluster with two models and two published names."""
+    """An idle cluster with two models."""
     with Cluster(1, options=SMALL) as cluster, paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
         two_models(client)
-        for value, name in enumerate(("actor", "critic")):
-            with paramserver.Publisher(client, name) as publisher:
-                publisher.publish({"w": np.full(9, value)}, version=1)
         yield cluster, client
 
 
@@ -155,31 +110,3 @@ def test_pins_are_renewed_while_a_file_is_written(
     with Cut(client) as cut, patch.object(files, "write", slowly):
         first, second = cut.trained
         assert cut.save(first, tmp_path / "first.npz", PATIENT_S, lambda *_: None).step == 0
-
-
-def test_resumed_backup_has_current_learning_rates(
-    idle_cluster: tuple[Cluster, paramserver.Client], tmp_path: Path
-) -> None:
-    """A rate change is scheduled after a backup is interrupted. The resumed backup includes the change."""
-    cluster, client = idle_cluster
-    with (
-        patch.object(backup_folder.BackupWriter, "finish", side_effect=InterruptedError),
-        pytest.raises(InterruptedError),
-    ):
-        create_backup(cluster, tmp_path)
-    client.model("first").set_learning_rate(0.5, 100)
-    rates = {
-        model.name: files.read(tmp_path / model.stored.file).rates for model in create_backup(cluster, tmp_path).models
-    }
-    assert rates == {"first": ((100, 0.5),), "second": ()}
-
-
-def test_resumed_backup_does_not_save_published_weights_again(
-    idle_cluster: tuple[Cluster, paramserver.Client], tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """A backup is interrupted after saving `actor`. The resumed backup has both names and does not repeat `actor`."""
-    cluster, _ = idle_cluster
-    with patch.object(Cut, "release", side_effect=[None, InterruptedError]), pytest.raises(InterruptedError):
-        create_backup(cluster, tmp_path)
-    assert [record.name for record in create_backup(cluster, tmp_path).published] == ["actor", "critic"]
-    assert capsys.readouterr().out.count("actor: published version 1") == 1
