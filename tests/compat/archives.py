@@ -1,6 +1,12 @@
 """Unpacks the stored releases and data directories."""
 
+import fcntl
+import hashlib
 import tarfile
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+UNPACKED = HERE.parents[1] / "build/releases"
 
 
 def unpack(archive, directory):
@@ -8,3 +14,19 @@ def unpack(archive, directory):
         # Filters exist from Python 3.11.4, and Debian 12 has 3.11.2.
         stored.extraction_filter = getattr(tarfile, "data_filter", None)
         stored.extractall(directory)
+
+
+def environment_of(commit):
+    """Return the variables with which a process imports that release.
+
+    All tests share one copy of its sources, because compiling them takes longer than starting a server.
+    """
+    archive = HERE / f"release-{commit}.tar.xz"
+    directory = UNPACKED / f"{commit}-{hashlib.sha256(archive.read_bytes()).hexdigest()[:16]}"
+    directory.mkdir(parents=True, exist_ok=True)
+    with (directory / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (complete := directory / "complete").exists():
+            unpack(archive, directory)
+            complete.touch()
+    return {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}

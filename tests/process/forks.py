@@ -1,7 +1,8 @@
 """Starts test servers, workers and commands as forks of a process that has already imported them (`fork_server.py`).
 
 The tests start hundreds of processes, and imports dominate the startup time. A fork runs the same command line and has
-its own signals, log and exit status. Other programs, and commands with a custom environment, start normally.
+its own signals, log and exit status. Other programs start normally, as do commands with variables that
+imports read.
 """
 
 from __future__ import annotations
@@ -30,15 +31,16 @@ from paramserver.processes.patience import Patience
 ROOT = Path(__file__).resolve().parents[2]
 MODULES = ("paramserver", "benchmarks.", "tests.process.")
 """Prefixes of the modules that run in forks."""
-READ_LATE = ("PARAMSERVER_", "PYTEST_")
-"""Prefixes of environment variables that may differ between forks of one fork server. No import reads them, except
-for `kernels.VARIABLE`.
-"""
 DEFAULT_ENVIRONMENT = {**ONE_THREAD, "PYTHONPATH": str(ROOT)}
-"""Settings that a forked command may request. Every fork has one BLAS thread and imports from the repository root."""
+"""Other settings that a forked command may request. Every fork has one BLAS thread and imports from the repository."""
 HASH_SEEDS = 2
 """The number of fork servers that alternate, so that a cluster's replicas do not all share a hash seed."""
 WHOLE_LINES = Path(__file__).with_name("whole_lines")
+
+
+def is_read_late(variable: str) -> bool:
+    """Return whether no import reads the variable, so that it may differ between forks of one fork server."""
+    return variable.startswith(("PARAMSERVER_", "PYTEST_")) and variable != kernels.VARIABLE
 
 
 def with_whole_lines(environment: Mapping[str, str]) -> dict[str, str]:
@@ -133,16 +135,16 @@ class Forks:
         self, command: Sequence[str], out: IO[Any], errors: IO[Any], environment: Mapping[str, str]
     ) -> Fork | None:
         ours = tuple(command[:2]) == (sys.executable, "-m") and command[2].startswith(MODULES)
-        is_default = environment.items() <= DEFAULT_ENVIRONMENT.items()
+        requested = {name: value for name, value in environment.items() if not is_read_late(name)}
+        is_default = requested.items() <= DEFAULT_ENVIRONMENT.items()
         on_main_thread = (
             threading.current_thread() is threading.main_thread()
         )  # A fork server dies with its parent thread.
         if not (ours and is_default and on_main_thread) or Path.cwd() != ROOT:
             return None
         # BLAS threads would not survive the fork.
-        early = {name: value for name, value in os.environ.items() if not name.startswith(READ_LATE)} | ONE_THREAD
-        late = {name: value for name, value in os.environ.items() if name.startswith(READ_LATE)}
-        early |= {name: value for name, value in late.items() if name == kernels.VARIABLE}
+        early = {name: value for name, value in os.environ.items() if not is_read_late(name)} | ONE_THREAD
+        late = {name: value for name, value in {**os.environ, **environment}.items() if is_read_late(name)}
         self._started += 1
         key = (frozenset(early.items()), self._started % HASH_SEEDS)
         if key not in self._servers or not self._servers[key].running:

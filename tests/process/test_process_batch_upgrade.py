@@ -14,12 +14,11 @@ from paramserver.admin.status import reached
 from paramserver.lab.chaos import asynchronous
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.processes.child import Child
-from tests.compat.archives import unpack
+from tests.compat.archives import environment_of
 from tests.process.locks_helpers import await_output
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
-RELEASE = Path(__file__).resolve().parents[1] / "compat" / "release-72ae5b25.tar.xz"
 NAME, RANKS = "upgraded", 8
 OLD_WORKER = f"""
 import os, runpy, sys
@@ -38,8 +37,7 @@ with paramserver.connect(servers, timeout=200) as client:
 @pytest.mark.timeout(400)
 def test_every_push_counts_once_and_batches_begin_after_the_last_upgrade(tmp_path):
     """Afterwards, the cluster rejects a downgraded server, which could not apply the batches."""
-    unpack(RELEASE, tmp_path / "release")
-    older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
+    older = environment_of("72ae5b25")
     options = ServerOptions(flags=(*SMALL.flags, *CALM), environment=older)
     # Release 0.10.0 can miss a push that its event loop has not begun, so its worker always waits before a lookup.
     workload = Path(asynchronous.__file__).read_text().replace("if step % 2:", "if True:")

@@ -13,7 +13,7 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.processes.child import Child
 from paramserver.worker.api.model import changes as model_changes
 from paramserver.worker.checkpoint import files
-from tests.compat.archives import unpack
+from tests.compat.archives import environment_of
 from tests.process.changes_helpers import COMPAT, NAMES, ROW, day, opened, step
 from tests.process.every_group import EveryGroupCluster
 
@@ -138,8 +138,7 @@ def test_a_checkpoint_of_version_8_has_a_history_and_two_cohorts():
 
 @pytest.mark.timeout(400)
 def test_servers_of_0_6_0_reject_only_what_needs_a_record(tmp_path):
-    unpack(COMPAT / "release-bf8fb775.tar.xz", tmp_path / "release")
-    options = ServerOptions(environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})
+    options = ServerOptions(environment=environment_of("bf8fb775"))
     old, named, tables = Change(fresh=["top"]), Change(fresh=["low"], name="low"), ["user", "city"]
     with (
         Cluster(folder=tmp_path / "cluster", options=options) as cluster,

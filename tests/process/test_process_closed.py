@@ -24,7 +24,7 @@ from paramserver.net.tls import ACCESS_TOKEN
 from paramserver.processes.child import Child
 from paramserver.worker.api.client.client import waits_for_opening
 from paramserver.worker.errors import DeadlineExceeded
-from tests.compat.archives import unpack
+from tests.compat.archives import environment_of
 from tests.process import tls_helpers
 from tests.process.metrics_helpers import samples
 from tests.process.small import SMALL
@@ -177,10 +177,9 @@ def test_one_server_with_the_variable_closes_a_new_cluster(tmp_path):
 
 
 @pytest.fixture
-def older(tmp_path):
+def older():
     """The environment of a process that runs release 0.6.0."""
-    unpack(STORED.parent / "release-bf8fb775.tar.xz", tmp_path / "release")
-    return {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
+    return environment_of("bf8fb775")
 
 
 @pytest.mark.long

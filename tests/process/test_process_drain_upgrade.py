@@ -9,11 +9,10 @@ import pytest
 
 from paramserver.admin.requests import Admin
 from paramserver.lab.cluster import Cluster, ServerOptions
-from tests.compat.archives import unpack
+from tests.compat.archives import environment_of
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
-RELEASE = Path(__file__).resolve().parents[1] / "compat" / "release-72ae5b25.tar.xz"
 PATIENT_S = 200
 
 
@@ -27,9 +26,8 @@ def drain_with(cluster: Cluster, environment: dict[str, str], node: int) -> None
 
 
 @pytest.fixture
-def older(tmp_path: Path) -> dict[str, str]:
-    unpack(RELEASE, tmp_path / "release")
-    return {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
+def older() -> dict[str, str]:
+    return environment_of("72ae5b25")
 
 
 @pytest.mark.timeout(400)

@@ -1,7 +1,6 @@
 """One rolling upgrade from 8a74d9f: each later feature is rejected until the last server has it."""
 
 import sys
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -12,14 +11,13 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.model.spec import TensorSpec
 from paramserver.processes.child import Child
 from paramserver.worker.adapters.local_steps.opening import open_model
-from tests.compat.archives import unpack
+from tests.compat.archives import environment_of
 from tests.process.async_helpers import count_up, counter
 from tests.process.locks_helpers import await_output
 from tests.process.param_groups_helpers import GRADIENTS, grouped, plain
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
-COMPAT = Path(__file__).resolve().parents[1] / "compat"
 TABLES = {"ids": paramserver.table(2, paramserver.sgd(1.0), max_rows=10, init_scale=0.0)}
 
 
@@ -79,8 +77,7 @@ def test_new_features_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp
     """Three servers are upgraded in turn, and new features work only after the last. Old clients then reject the new
     models, and the cluster rejects a downgraded server.
     """
-    unpack(COMPAT / "release-8a74d9f.tar.xz", tmp_path / "release")
-    older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
+    older = environment_of("8a74d9f")
     options = ServerOptions(flags=(*SMALL.flags, *CALM), environment=older)
     with Cluster(folder=tmp_path / "cluster", options=options) as cluster:
 

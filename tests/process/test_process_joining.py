@@ -13,11 +13,10 @@ import paramserver
 from paramserver.cli import codes
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
 from paramserver.processes.child import Child
-from tests.compat.archives import unpack
+from tests.compat.archives import environment_of
 from tests.process.joining_helpers import PATIENT_S, Joiners, joiners, listed
 from tests.process.small import SMALL
 
-COMPAT = Path(__file__).resolve().parents[1] / "compat"
 ONES = {"w": np.ones(10, np.float32)}
 
 
@@ -70,10 +69,9 @@ def test_a_server_joins_a_cluster_of_members_unless_its_settings_differ(fleet: J
         assert list(fleet.nodes(joined.address)) == [cluster.endpoints, joined.address]
 
 
-def test_a_server_of_0_9_0_cannot_be_joined(fleet: Joiners, tmp_path: Path) -> None:
+def test_a_server_of_0_9_0_cannot_be_joined(fleet: Joiners) -> None:
     """The new server names the cause and keeps waiting, because an upgrade may follow."""
-    unpack(COMPAT / "release-3beeab81.tar.xz", tmp_path / "release")
-    older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
+    older = environment_of("3beeab81")
     with Cluster(1, options=ServerOptions(flags=SMALL.flags, environment=older)) as cluster:
         waiting = fleet.start(cluster.endpoints)
         waiting.await_output("it runs an older version, which does not support --join-cluster")
@@ -120,8 +118,7 @@ def test_a_joined_cluster_of_0_10_0_upgrades_in_place_and_gains_a_name(fleet: Jo
     """A worker trains between the restarts, and starts again each time with its session file. In the middle, a new
     server joins the mixed cluster.
     """
-    unpack(COMPAT / "release-72ae5b25.tar.xz", tmp_path / "release")
-    fleet.environment = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
+    fleet.environment = environment_of("72ae5b25")
     servers, session = fleet.founded(3, "--groups=1"), tmp_path / "session"
     fleet.environment, everyone = {}, listed(servers)
     for step, old in enumerate(servers, start=1):

@@ -14,7 +14,7 @@ from paramserver.processes.child import Child
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.worker.checkpoint import files
 from paramserver.worker.tables.names import shared_name
-from tests.compat.archives import unpack
+from tests.compat.archives import environment_of
 
 COMPAT = Path(__file__).resolve().parents[1] / "compat"
 TABLE = paramserver.table(2, paramserver.sgd(1.0), max_rows=20, init_scale=0.0)
@@ -24,8 +24,7 @@ SHARED = {STORED: replace(TABLE, members=(Member("a", 10, 0.0, 1), Member("b", 1
 
 @pytest.mark.timeout(400)
 def test_edits_and_changes_wait_for_the_last_server_of_09949b0c(tmp_path):
-    unpack(COMPAT / "release-09949b0c.tar.xz", tmp_path / "release")
-    options = ServerOptions(environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})
+    options = ServerOptions(environment=environment_of("09949b0c"))
     with (
         Cluster(folder=tmp_path / "cluster", options=options) as cluster,
         paramserver.connect(cluster.endpoints, timeout=200) as client,

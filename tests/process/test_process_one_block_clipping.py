@@ -1,13 +1,12 @@
 """A leader clips a model of one block without reporting its sum, which workers of 28eff081 must accept."""
 
 import sys
-from pathlib import Path
 
 import numpy as np
 
 import paramserver
 from paramserver.lab.cluster import Cluster, ServerOptions
-from tests.compat.archives import unpack
+from tests.compat.archives import UNPACKED, environment_of
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
@@ -39,17 +38,16 @@ with paramserver.connect(servers, timeout=100) as client, client.model(
 """
 
 
-def test_an_older_and_a_current_worker_clip_identically_on_both_releases(tmp_path):
+def test_an_older_and_a_current_worker_clip_identically_on_both_releases():
     """An old and a current worker train together, first on an old server and then on a current one. Both runs reach
     the expected weights and are bit-identical.
     """
-    unpack(Path(__file__).parents[1] / "compat/release-28eff081.tar.xz", tmp_path)
-    releases, results = ({"PYTHONPATH": str(tmp_path), "PYTHONSAFEPATH": "1"}, {}), []
+    releases, results = (environment_of("28eff081"), {}), []
     for release in releases:
         with Cluster(1, options=ServerOptions(flags=(*SMALL.flags, *CALM), environment=release)) as cluster:
             command = [sys.executable, "-c", WORKER, cluster.endpoints]
             workers = [
-                cluster.start_child(f"rank {rank}", [*command, str(rank), str(tmp_path)], environment)
+                cluster.start_child(f"rank {rank}", [*command, str(rank), str(UNPACKED)], environment)
                 for rank, environment in enumerate(releases)
             ]
             for worker in workers:

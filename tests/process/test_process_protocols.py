@@ -15,7 +15,7 @@ from paramserver.consensus.storage.filesystem import OsFileSystem
 from paramserver.consensus.storage.snapshots import SnapshotFiles
 from paramserver.lab.cluster import WAITING, Cluster, ServerOptions
 from paramserver.processes.ports import ReservedPorts
-from tests.compat.archives import unpack
+from tests.compat.archives import environment_of, unpack
 from tests.process.small import SMALL
 from tests.process.training import PATIENT_S
 
@@ -42,12 +42,10 @@ def cluster() -> Iterator[Cluster]:
         yield running
 
 
-@pytest.fixture(scope="module")
-def release(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+@pytest.fixture
+def release() -> dict[str, str]:
     """The environment of a server of 8a74d9f."""
-    directory = tmp_path_factory.mktemp("release")
-    unpack(COMPAT / "release-8a74d9f.tar.xz", directory)
-    return {"PYTHONPATH": str(directory), "PYTHONSAFEPATH": "1"}
+    return environment_of("8a74d9f")
 
 
 @pytest.fixture(params=["raft", "release"])

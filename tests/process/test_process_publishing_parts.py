@@ -21,7 +21,7 @@ from paramserver.errors import DeadlineExceeded, FailedPrecondition, InvalidArgu
 from paramserver.lab.cluster import Cluster
 from paramserver.model.versions import PARTS
 from paramserver.worker.push.engine import Engine
-from tests.compat.archives import unpack
+from tests.compat.archives import environment_of
 from tests.process.training import STABLE_OPTIONS
 
 
@@ -240,8 +240,7 @@ def test_a_part_that_waits_is_sent_again_when_part_0_starts(cluster: Cluster) ->
 @pytest.mark.timeout(200)
 def test_servers_of_8a74d9f_accept_parts_and_leftovers_are_reported(tmp_path: Path) -> None:
     """An old server cannot discard a leftover part. A new publisher fails and suggests a rollback, which fixes it."""
-    unpack(Path(__file__).parents[1] / "compat/release-8a74d9f.tar.xz", tmp_path / "release")
-    older = replace(STABLE_OPTIONS, environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})
+    older = replace(STABLE_OPTIONS, environment=environment_of("8a74d9f"))
     with (
         Cluster(1, folder=tmp_path / "cluster", options=older) as cluster,
         paramserver.connect(cluster.endpoints, timeout=60) as client,

@@ -15,7 +15,7 @@ from paramserver.errors import InvalidArgument
 from paramserver.lab import usage
 from paramserver.lab.cluster import Cluster
 from paramserver.processes.child import Child
-from tests.compat.archives import unpack
+from tests.compat.archives import environment_of
 from tests.process.membership_helpers import nodes_by_group, run_command
 from tests.process.training import PATIENT_S, STABLE_OPTIONS, Training
 
@@ -136,8 +136,7 @@ def test_rebalance_is_rejected_with_older_server(tmp_path):
     """One of two servers runs release 652e0370. Whichever server leads, `rebalance` exits with 3 and gives the
     cause.
     """
-    unpack(Path(__file__).parents[1] / "compat/release-652e0370.tar.xz", tmp_path / "release")
-    older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
+    older = environment_of("652e0370")
     with Cluster(2, folder=tmp_path / "cluster", options=replace(STABLE_OPTIONS, environment=older)) as cluster:
         cluster.terminate(2)
         start(cluster, 2)

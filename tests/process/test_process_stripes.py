@@ -1,7 +1,6 @@
 """Striped models, staged sums and local updates through the NumPy API, on real servers."""
 
 import sys
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -13,11 +12,10 @@ from paramserver.processes.child import Child
 from paramserver.worker.api.model.model import steps_of
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.transport.this_host import on_this_host
-from tests.compat.archives import unpack
+from tests.compat.archives import environment_of
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
-COMPAT = Path(__file__).resolve().parents[1] / "compat"
 INITIAL = {"w": np.linspace(-1, 1, 9000, dtype=np.float32), "b": np.ones(7, np.float32)}
 
 
@@ -129,8 +127,7 @@ def test_stripes_begin_when_all_servers_of_652e0370_are_upgraded(tmp_path):
     """Models are contiguous during a rolling upgrade, and new ones are striped after it. Both layouts train
     identically, and an old client gets an upgrade hint for a striped model.
     """
-    unpack(COMPAT / "release-652e0370.tar.xz", tmp_path / "release")
-    older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
+    older = environment_of("652e0370")
     options = ServerOptions(flags=(*SMALL.flags, *CALM), environment=older)
     with Cluster(folder=tmp_path / "cluster", options=options) as cluster:
         with paramserver.connect(cluster.endpoints, timeout=100) as client:

@@ -1,7 +1,6 @@
 """Raising `max_rows`, and the revised rules during an upgrade, on real servers."""
 
 import json
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -11,12 +10,11 @@ from paramserver import errors
 from paramserver.admin import status
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.processes.child import Child
-from tests.compat.archives import unpack
+from tests.compat.archives import environment_of
 from tests.process.small import SMALL
 from tests.process.table_limits_helpers import KEYS, step, tables
 from tests.process.timeouts import CALM
 
-RELEASE = Path(__file__).parents[1] / "compat" / "release-652e0370.tar.xz"
 FLAGS = (*SMALL.flags, *CALM)
 
 
@@ -80,8 +78,7 @@ def test_new_table_rules_apply_once_all_servers_are_upgraded(tmp_path, caplog):
     """During a rolling upgrade, FTRL weights scale with the rate and tables cannot grow. Both limits end after the
     upgrade, and replicas agree in both phases.
     """
-    unpack(RELEASE, tmp_path / "release")
-    older = ServerOptions(flags=FLAGS, environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})
+    older = ServerOptions(flags=FLAGS, environment=environment_of("652e0370"))
     options = {"admit_after": 2, "expire_after_steps": 5, "buckets": 8}
     spec, larger = (tables(max_rows, paramserver.ftrl(1.0), **options) for max_rows in (1000, 2000))
 

@@ -4,7 +4,6 @@ import json
 import sys
 import zlib
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from types import SimpleNamespace
 
 import numpy as np
@@ -17,7 +16,7 @@ from paramserver.lab.cluster import PARAMSERVER, Cluster, ServerOptions
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.concurrency import within
 from paramserver.worker.transport.retry import TRANSFERRED
-from tests.compat.archives import unpack
+from tests.compat.archives import environment_of
 from tests.process import table_training
 from tests.process.membership_helpers import run_command
 from tests.process.small import SMALL
@@ -25,7 +24,6 @@ from tests.process.table_training import KEYS, NAME, STEPS, train
 from tests.process.timeouts import CALM
 from tests.process.training import PATIENT_S
 
-RELEASE = Path(__file__).parents[1] / "compat" / "release-3beeab81.tar.xz"
 OPTIONS = ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "4"))
 TABLES = {"ids": paramserver.table(2, paramserver.sgd(1.0), max_rows=1000, buckets=8)}
 
@@ -84,8 +82,7 @@ def test_a_grown_cluster_divides_a_model_again_and_older_workers_finish_it(expec
 
 
 def finish_with_release(cluster, directory):
-    unpack(RELEASE, directory / "release")
-    older = {"PYTHONPATH": str(directory / "release"), "PYTHONSAFEPATH": "1"}
+    older = environment_of("3beeab81")
     command = [sys.executable, table_training.__file__, cluster.endpoints]
     workers = [cluster.start_child(f"rank {n}", [*command, n, str(directory / n)], older) for n in "01"]
     assert [worker.wait(PATIENT_S) for worker in workers] == [0, 0], workers[0].output()

@@ -16,11 +16,10 @@ from paramserver.admin.status import reached
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.processes.child import Child
 from paramserver.worker import Model
-from tests.compat.archives import unpack
+from tests.compat.archives import environment_of
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
-COMPAT = Path(__file__).resolve().parents[1] / "compat"
 STEPS = 28
 STAGE = 4
 """The number of steps between a server's stop and start, and between its start and the next stop."""
@@ -51,8 +50,7 @@ with paramserver.connect(servers) as client:
 @pytest.mark.parametrize("commit", ["344465b", pytest.param("fcea335f", marks=pytest.mark.long), "3beeab81"])
 def test_fault_33_rolling_upgrade_with_old_and_new_workers(commit: str, tmp_path: Path) -> None:
     """The servers are upgraded in turn while one old and one new worker train. Both match the NumPy reference."""
-    unpack(COMPAT / f"release-{commit}.tar.xz", tmp_path / "release")
-    older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
+    older = environment_of(commit)
     options = ServerOptions(flags=(*SMALL.flags, *CALM), environment=older)
     with Cluster(folder=tmp_path / "cluster", options=options) as cluster:
         worker = start_worker(cluster, "upgraded", 2, older)
@@ -83,8 +81,7 @@ def test_fault_33_rolling_upgrade_with_old_and_new_workers(commit: str, tmp_path
 @pytest.mark.timeout(600)
 def test_a_rolling_upgrade_moves_nothing_in_a_well_placed_cluster(tmp_path: Path) -> None:
     """Six servers in three zones leave room for moves. A server that then dies shows that healing was active."""
-    unpack(COMPAT / "release-3beeab81.tar.xz", tmp_path / "release")
-    older = {"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"}
+    older = environment_of("3beeab81")
     flags = (*SMALL.flags, *CALM, "--groups", "6", "--heal-after", "20")
     options = ServerOptions(flags=flags, environment=older, zones=dict(enumerate("abcabc", start=1)))
     with (

@@ -12,18 +12,23 @@ import pytest
 import paramserver.torch
 from paramserver.lab.cluster import Cluster
 from tests.adapters.frameworks.grammar import cases, jobs, read_by_release, stored_by_release
-from tests.compat.archives import unpack
+from tests.compat.archives import UNPACKED, environment_of
 
 ROOT = Path(__file__).parents[3]
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
 
 
+def released_environment(commit):
+    """A process with these variables imports the release, and today's helpers of the tests."""
+    older = environment_of(commit)
+    return os.environ | older | {"PYTHONPATH": f"{older['PYTHONPATH']}{os.pathsep}{ROOT}"}
+
+
 @pytest.mark.timeout(300)
-def test_runs_and_tracked_loaders_of_the_release_continue_within_their_epoch(tmp_path, monkeypatch, caplog):
-    unpack(ROOT / "tests/compat/release-09949b0c.tar.xz", tmp_path)
+def test_runs_and_tracked_loaders_of_the_release_continue_within_their_epoch(monkeypatch, caplog):
     monkeypatch.setenv("PARAMSERVER_RESUME", "1")  # `track()` would notice the other command line.
-    environment = os.environ | {"PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}
+    environment = released_environment("09949b0c")
     with Cluster(1) as cluster:
         servers = cluster.endpoints
         subprocess.run([sys.executable, stored_by_release.__file__, servers], env=environment, check=True)
@@ -50,13 +55,12 @@ for form in sys.argv[3:]:
 """
 
 
-def test_home_made_objects_that_0_6_0_has_stored_continue_exactly(tmp_path, caplog):
-    unpack(ROOT / "tests/compat/release-bf8fb775.tar.xz", tmp_path)
-    environment = os.environ | {"PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}
+def test_home_made_objects_that_0_6_0_has_stored_continue_exactly(caplog):
+    environment = released_environment("bf8fb775")
     forms = "one file", "later generators"
     with Cluster(1) as cluster:
         subprocess.run(
-            [sys.executable, "-c", HOME_MADE, tmp_path, cluster.endpoints, *forms], env=environment, check=True
+            [sys.executable, "-c", HOME_MADE, UNPACKED, cluster.endpoints, *forms], env=environment, check=True
         )
         for form in forms:
             case, options = cases.Case(carries=form), {"name": form.replace(" ", "-"), "servers": cluster.endpoints}
@@ -65,8 +69,7 @@ def test_home_made_objects_that_0_6_0_has_stored_continue_exactly(tmp_path, capl
 
 
 def test_the_released_client_rejects_new_runs_and_shared_tables_and_leaves_them_intact(tmp_path):
-    unpack(ROOT / "tests/compat/release-09949b0c.tar.xz", tmp_path)
-    environment = os.environ | {"PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}
+    environment = released_environment("09949b0c")
     with Cluster(1) as cluster:
         servers, places = cluster.endpoints, {"in-files": str(tmp_path / "runs"), "on-servers": "servers"}
         for name, storage in places.items():

@@ -25,7 +25,7 @@ from tests.adapters.loop_warnings import loop_warnings
 from tests.adapters.torch import own
 from tests.adapters.torch.own import MUON, Average, Run, assert_same, reference
 from tests.adapters.torch.ranks import Job, Net, step_once
-from tests.compat.archives import unpack
+from tests.compat.archives import environment_of
 from tests.unit.cli.launchers import ROOT, Launcher
 
 PLACES = {
@@ -256,10 +256,9 @@ def test_large_state_is_rejected_in_asynchronous_training(servers):
             optimizer.track(average=Average(net))
 
 
-def test_shared_state_on_older_servers_raises_an_upgrade_error(tmp_path):
+def test_shared_state_on_older_servers_raises_an_upgrade_error():
     """Servers of release 652e0370 cannot store shared state. The job raises and leaves no state model behind."""
-    unpack(ROOT / "tests/compat/release-652e0370.tar.xz", tmp_path / "release")
-    older = ServerOptions(environment={"PYTHONPATH": str(tmp_path / "release"), "PYTHONSAFEPATH": "1"})
+    older = ServerOptions(environment=environment_of("652e0370"))
     with Cluster(1, options=older) as cluster, paramserver.connect(cluster.endpoints, timeout=60) as client:
         for place in PLACES:
             with pytest.raises(errors.FailedPrecondition, match=r"needs servers of this release.*upgrade all servers"):
