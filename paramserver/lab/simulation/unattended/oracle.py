@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
-from itertools import combinations
+from itertools import combinations, product
 from typing import NamedTuple
 
 from paramserver.consensus.core.configuration import node_of
@@ -62,6 +62,14 @@ def safety_of(machines: Collection[Machine]) -> Safety:
     zones = Counter(machine.config.zone for machine in machines)
     hosts = Counter(machine.config.machine for machine in machines)
     return Safety(max(zones.values()) <= spare, max(hosts.values()) <= spare, spare)
+
+
+def crowding_of(machines: Collection[Machine]) -> tuple[int, ...]:
+    """Return how many voters are too many in their zones, and on their machines. Fewer need not be safer yet."""
+    allowed = max(1, (len(machines) - 1) // 2)
+    zones = Counter(machine.config.zone or machine.config.machine for machine in machines)
+    hosts = Counter(machine.config.machine for machine in machines)
+    return tuple(sum(max(0, voters - allowed) for voters in domains.values()) for domains in (zones, hosts))
 
 
 class Oracle:
@@ -147,6 +155,9 @@ class Oracle:
                 for machines in combinations(healthy + free, size):
                     if safety_of(machines) > present and all(machine in machines for machine in fixed):
                         yield f"{where}, although it would be safer on {[machine.node for machine in machines]}"
+            for old, new in product(healthy, free):
+                if old not in fixed and crowding_of({*healthy, new} - {old}) < crowding_of(healthy):
+                    yield f"{where}, although it would be less crowded with {new.node} instead of {old.node}"
 
     def _may_be_large(self, voters: list[Machine], free: list[Machine]) -> bool:
         """The metadata group returns to five voters. On several machines, it also grows to five from four."""
