@@ -37,6 +37,10 @@ def test_a_move_that_only_reduces_crowding_precedes_the_rest():
     run(254)
 
 
+def test_a_step_may_await_a_keepalive_if_the_new_leader_has_just_vanished():
+    run(375)
+
+
 @pytest.mark.long
 def test_a_seed_is_repeatable():
     first, second = run(3), run(3)

@@ -16,6 +16,7 @@ from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.calls import address_of
+from paramserver.lab.simulation.line import KEEPALIVE_US
 from paramserver.lab.simulation.unattended.clients import SimulatedAdmin, SimulatedClient
 from paramserver.lab.simulation.unattended.harm import Harm
 from paramserver.lab.simulation.unattended.machines import Machine
@@ -43,8 +44,10 @@ class Fleet:
         self.places = {world.add_machine(place): place for place in places}
         """The machines that belong to the fleet. One that was replaced for good is not listed."""
         self.before_loss: Callable[[Machine], None] = lambda _: None
-        self.may_stall = False
-        """Whether the current faults may stop the job for long."""
+        self._is_stalling = False
+        self._noticed_us: dict[Machine, int] = {}
+        """When the clients' keepalives will have noticed that a machine has vanished."""
+        self._unheard_until_us = 0
         self.restart_worker: Callable[[], None] = lambda: None
         self._operators = 0
 
@@ -132,12 +135,15 @@ class Fleet:
     def stop(self, machine: Machine) -> None:
         """Kill the server, or let its machine vanish without closing its connections."""
         self.before_loss(machine)
+        returned = [at_us for one, at_us in self._noticed_us.items() if one.running and one is not machine]
+        self._unheard_until_us = max([self._unheard_until_us, *returned])
         if self.random.random() < 0.5:
             self.note("a server is killed", machine)
             machine.kill("a fault")
         else:
             self.note("a machine vanishes", machine)
             machine.cut_power("a fault")
+            self._noticed_us[machine] = self.world.scheduler.now_us + KEEPALIVE_US[1]
 
     def start_empty(self, machine: Machine) -> None:
         self.note("a server starts empty", machine)
@@ -171,9 +177,18 @@ class Fleet:
 
     @contextlib.contextmanager
     def stalling(self) -> Iterator[None]:
-        before, self.may_stall = self.may_stall, True
+        before, self._is_stalling = self._is_stalling, True
         yield
-        self.may_stall = before
+        self._is_stalling = before
+
+    @property
+    def may_stall(self) -> bool:
+        """Whether the current faults may stop the job for long.
+
+        A machine that has vanished and returned may succeed a lost leader. The job hears of that only after a keepalive
+        has replaced its dead connection to that machine (C7 announced-leaders).
+        """
+        return self._is_stalling or self.world.scheduler.now_us < self._unheard_until_us
 
     # --- waiting
 
