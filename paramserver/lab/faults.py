@@ -51,11 +51,13 @@ class NodeFaults:
         """Set the disk faults. An argument of None leaves that fault unchanged.
 
         `slow_ms` delays each write and each sync. `full` fails every operation that allocates space. `fsync_error`
-        fails the next sync of a file. `mb_per_s` limits the rate of writes.
+        fails the next sync of a file, which ends the server, possibly before this call returns. `mb_per_s` limits
+        the rate of writes.
         """
         wanted = {"slow_ms": slow_ms, "full": full, "sync_errors": None if fsync_error is None else int(fsync_error)}
         wanted["bytes_per_s"] = None if mb_per_s is None else mb_per_s * 1e6
-        self._ask("disk", **{name: value for name, value in wanted.items() if value is not None})
+        changed = {name: value for name, value in wanted.items() if value is not None}
+        self._client.ask({"op": "disk", **changed}, may_exit=bool(fsync_error))
 
     def clock(self, *, jump_s: float | None = None, drift: float | None = None) -> None:
         """Shift the wall clock by `jump_s`, and make it gain `drift` seconds per second from now on."""

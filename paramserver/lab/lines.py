@@ -22,6 +22,10 @@ PATH_BYTES_MAX = 107
 """The maximum length of a Unix socket's path (sun_path)."""
 
 
+class _ClosedError(OSError):
+    """The process read the request, and closed the connection without a response."""
+
+
 class LineClient:
     """Opens a connection for each request, because the process may have been restarted."""
 
@@ -29,11 +33,18 @@ class LineClient:
         self.path = path
         self._what = what
 
-    def ask(self, request: dict[str, Any], timeout_s: float = ASK_TIMEOUT_S) -> dict[str, Any]:
-        """Send a request and return the response. Raises `ProcessError` on a rejection or a missing response."""
+    def ask(
+        self, request: dict[str, Any], timeout_s: float = ASK_TIMEOUT_S, *, may_exit: bool = False
+    ) -> dict[str, Any]:
+        """Send a request and return the response. Raises `ProcessError` on a rejection or a missing response.
+
+        With `may_exit`, the request itself can end the process before it responds. The response is then empty.
+        """
         try:
             line = self._exchange(json.dumps(request).encode() + b"\n", timeout_s)
         except OSError as error:
+            if may_exit and isinstance(error, _ClosedError):
+                return {}
             raise ProcessError(f"{self._what} does not respond: {error}", f"its socket: {self.path}") from None
         answer = json.loads(line)
         if not answer.pop("ok", False):
@@ -49,7 +60,7 @@ class LineClient:
             while not answer.endswith(b"\n"):
                 data = connection.recv(1 << 16)
                 if not data:
-                    raise OSError("it closed the connection")
+                    raise _ClosedError("it closed the connection")
                 answer += data
             return answer
 

@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import socket
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -191,6 +193,27 @@ def test_the_harness_turns_faults_on_and_off(injection: Injection, tmp_path: Pat
     state = faults.state()
     assert (state.slow_ms, state.full, state.sync_errors, state.jump_s, state.drift) == (0, False, 0, 0, 0)
     assert "for tests only; active faults: none" in injection.alarm()
+
+
+def test_a_failed_sync_may_end_the_server_before_it_responds(tmp_path: Path) -> None:
+    """Any other fault needs its response, and a server that is not running is always an error."""
+    path = str(tmp_path / "faults.socket")
+    faults = NodeFaults(1, path)
+    with socket.socket(socket.AF_UNIX) as listener, ThreadPoolExecutor(1) as server:
+        listener.bind(path)
+        listener.listen()
+
+        def read_and_exit() -> None:
+            with listener.accept()[0] as connection, connection.makefile("rb") as lines:
+                lines.readline()
+
+        server.submit(read_and_exit)
+        faults.disk(fsync_error=True)
+        server.submit(read_and_exit)
+        with pytest.raises(ProcessError, match="it closed the connection"):
+            faults.disk(full=True)
+    with pytest.raises(ProcessError, match="does not respond"):
+        faults.disk(fsync_error=True)
 
 
 def test_stall_pauses_the_interpreter_or_the_event_loop(injection: Injection, tmp_path: Path) -> None:
