@@ -16,7 +16,7 @@ from paramserver.admin.status import reached
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.processes.child import Child
 from paramserver.worker import Model
-from tests.compat.archives import environment_of
+from tests.compat.archives import UNPACKED, environment_of
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
@@ -132,7 +132,7 @@ def final_digest(worker: Child) -> str:
     """Wait for a worker, check that it ran the old release, and return its final digest."""
     assert worker.wait(60) == 0, worker.last_words()
     release, last_line = worker.output().splitlines()[-2:]
-    assert "/release/paramserver/" in release
+    assert release.startswith(f"release of {UNPACKED}/")
     return last_line.removeprefix("digest ")
 
 
