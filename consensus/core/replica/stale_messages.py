@@ -56,6 +56,9 @@ def answer_to_earlier_term(state: ReplicaState, message: AnyMessage) -> AnyMessa
 
     Without this response, a replaced leader would never step down, and a replica with a higher term than its leader
     could never rejoin (dissertation section 9.6).
+
+    The response confirms nothing. Its receiver may lead the present term too, and would count an old heartbeat's round
+    for the round of that term with the same number (bug: read_confirmed_by_an_earlier_term).
     """
     me, to, term, incarnation = state.me, message.sender, state.term, state.incarnation
     match message:
@@ -79,7 +82,7 @@ def answer_to_earlier_term(state: ReplicaState, message: AnyMessage) -> AnyMessa
                 to=to,
                 term=term,
                 incarnation=incarnation,
-                round=message.round,
+                round=0,
                 match_index=0,
                 forgetful=state.forgetful,
             )

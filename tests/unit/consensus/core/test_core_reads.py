@@ -85,6 +85,20 @@ def test_response_from_earlier_term_does_not_confirm_read() -> None:
     assert host.reads == []
 
 
+def test_late_heartbeat_of_an_earlier_term_confirms_no_read() -> None:
+    """A leader is elected again, and a heartbeat of its earlier term arrives late. The response has the new term, and
+    must not count for a round that has the old heartbeat's number (bug: read_confirmed_by_an_earlier_term).
+    """
+    host = serving_leader()
+    peer = Host(2, host.core.status().configuration)
+    peer.heartbeat(term=host.term)
+    peer.persist()
+    response = only(HeartbeatResponse, peer.heartbeat(term=host.term - 1, number=11))
+    start_read(host, 1)
+    host.step(response)
+    assert (response.term, host.reads) == (host.term, [])
+
+
 def test_reused_read_token_needs_new_confirmation() -> None:
     """A learner sends the same token twice. The first round does not confirm the second read, because the leader
     may have changed in between (bug: read_confirmed_by_its_own_number, etcd 20418).
