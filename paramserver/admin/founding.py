@@ -119,7 +119,9 @@ def _await_leaders(admin: Admin, members: Mapping[str, pb.InitResponse]) -> str:
         raise Refusal(
             Reason.NOT_READY, f"a cluster exists at {listed(members, ', ')}, but {cause}", hint=LEFTOVER
         ) from None
-    led = {group.group for group in view.groups if group.leader_node}
+    # Another cluster can take over the addresses between the two requests. Its leaders do not count.
+    is_same = described is not None and described.cluster == asking.cluster
+    led = {group.group for group in view.groups if group.leader_node and is_same}
     if described is None or any(group.group not in led for group in described.groups):
         raise Refusal(Reason.NOT_READY, "a cluster exists, but not all of its groups have a leader", hint=LEFTOVER)
     return described.cluster.hex()

@@ -254,6 +254,11 @@ class Admin:
         other.servers, other.timeout_s, other._cluster, other._leader = servers, timeout_s, None, ""
         return other
 
+    @property
+    def cluster(self) -> bytes:
+        """The id of the cluster that receives this client's requests. It is empty until a server has reported it."""
+        return b"" if self._cluster is None else self._cluster.cluster
+
     def describe(self) -> pb.ClusterDescription | None:
         """Return the description of the servers' cluster, or None if no server responds. Raises `Refusal`."""
         return cluster_of(self.servers, timeout_s=min(self.timeout_s / 2, LEARN_TIMEOUT_S), name=self.cluster_name)

@@ -3,6 +3,8 @@
 The written stories use the checks and the ending of the random ones, in `lab/simulation/stories`.
 """
 
+from unittest.mock import patch
+
 import pytest
 
 from paramserver.lab.simulation import campaign
@@ -10,6 +12,7 @@ from paramserver.lab.simulation.stories.events import MAIN, OTHER, Story, draw_s
 from paramserver.lab.simulation.stories.people import People
 from paramserver.lab.simulation.stories.run import run_story_case
 from paramserver.lab.simulation.stories.stage import Stage
+from paramserver.lab.simulation.unattended.clients import SimulatedAdmin
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 from paramserver.server.features import JOINING
 from paramserver.server.membership.standing import Standing
@@ -234,6 +237,21 @@ def test_init_can_be_repeated_after_the_loss_of_most_founders(site):
     init_until_the_first_founder_has_its_number(site)
     for address in (2, 3):
         site.stage.truth.lose(site.stop(address))
+
+
+@story()
+def test_init_reports_the_cluster_whose_leaders_it_has_seen(site):
+    """The first description comes from a cluster whose founders are replaced before the command asks for leaders."""
+    site.found(1, 2, 3)
+    describe, replaced = SimulatedAdmin.describe, [bytes(16)]
+
+    def describe_a_replaced_cluster_first(admin):
+        described = describe(admin)
+        described.cluster = replaced.pop() if replaced else described.cluster
+        return described
+
+    with patch.object(SimulatedAdmin, "describe", describe_a_replaced_cluster_first):
+        assert not site.people.found(site.site)
 
 
 @story()
