@@ -79,7 +79,9 @@ class ZoneLoad(SystemLoad):
         cluster.roster.configured = configured  # type: ignore[method-assign]
 
     def _changed(self, group: GroupId) -> None:
-        for zone in ZONES:
+        # A drain that cannot reach the lost zone moves its voters to the other two. `check` sees the final places.
+        is_squeezed = self._shrinks and self.cluster.counts["zones lost"]
+        for zone in [self.zone_of(self._lost[0])] if is_squeezed else ZONES:
             if not self.cluster.roster.can_decide([node for node in NODES if self.zone_of(node) != zone]):
                 raise Violated(f"after a change of group {group}, a group needs zone {zone}")
         self.cluster.counts["changes of members"] += 1
