@@ -93,6 +93,15 @@ def story(*reaches, **traits):
     return decorate
 
 
+@story("clusters healed", has_members=True)
+def test_the_ending_stops_an_empty_member_that_waits_at_an_unknown_address(site):
+    """Healing admits such a server only at its node's address, so it must not count as the third machine."""
+    site.found(1, 2, 3)
+    site.stage.truth.lose(site.stop(3))
+    site.start(3)
+    site.start(6, volume=site.stop(3))
+
+
 # --- copies
 
 

@@ -98,8 +98,8 @@ class Ending:
         for machine in stage.running(stage.sites[OTHER]):
             if truth.mounted[machine].cluster == key:  # It has the wrong site's flags.
                 stage.stop(machine)
-        for volume in volumes:
-            if volume.number and volume.home and volume.home.node != volume.number and volume in truth.servers():
+        for volume in truth.servers():
+            if volume.number and volume.home and volume.home.node != volume.number:
                 stage.stop(volume.home)  # Its peers may know only the address in their `--members`.
         for volume in sorted(volumes, key=lambda one: not one.number):
             if volume.replicas and volume not in truth.servers():
