@@ -6,5 +6,5 @@
 - `fault_alarms` raises the alarm of an unfit node, and `alarm_history` records when alarms begin and end.
 - `health`, `redundancy` and `zones` judge the health from `node_status`, for the page and the commands.
 - `contribution` builds this node's part of that data from `history` and `incidents`.
-- `counters`, `load`, `steps`, `lag`, `resource_usage`, `disk_space` and `process` collect the measurements.
+- `counters`, `load`, `reads`, `steps`, `lag`, `resource_usage`, `disk_space` and `process` collect the measurements.
 """

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from dataclasses import astuple, fields
 
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.server.observe.reads import Reads
 
 WINDOW_S = 10
 """Rates cover this many seconds before the latest sample. One sample is taken per second."""
@@ -80,6 +81,7 @@ class Load:
         """The number of blocks that each model had pushed and pulled at the last sample."""
         self.push_streams: Counter[int] = Counter()
         """The number of open push streams of each model."""
+        self.reads = Reads()
         self._samples: deque[tuple[float, Mapping[int, tuple[int, ...]]]] = deque(maxlen=WINDOW_S + 1)
 
     def of(self, group: int) -> GroupLoad:
@@ -117,6 +119,7 @@ class Load:
             if blocks != self._done.get(model):
                 self._models.move_to_end(model)
         self._done = done
+        self.reads.sample(now_s)
         self._samples.append((now_s, {group: astuple(load) for group, load in self._groups.items()}))
 
     def rates(self, group: int) -> Rates:

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
-from itertools import islice
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import accumulate, islice
 from typing import TYPE_CHECKING, Any
 
 from paramserver.model.spec import Mode
@@ -21,6 +21,7 @@ from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.observe.disk_space import DiskSpace
 from paramserver.server.observe.lag import STEPS_MS
 from paramserver.server.observe.load import Load
+from paramserver.server.observe.reads import AGES_MS, DURATIONS_S, UNCONFIRMED, ReadCounts, ReadLabels
 from paramserver.server.observe.runs import run_labels
 from paramserver.server.observe.steps import RANKS_MAX, StepFigures
 from paramserver.server.shard.machine.state import Shard
@@ -131,6 +132,7 @@ class Metrics:
         yield _gauge("cluster_closed", text, self._closed())
         yield from _groups(status.groups, self._leaderships, self._groups)
         yield from self._models()
+        yield from _reads(self._load.reads.totals)
         yield from _tables(status.groups)
         yield from _rounds(self._catalogue())
         yield from _runs(self._catalogue())
@@ -272,6 +274,27 @@ def _counts(counters: Mapping[str, int]) -> Iterator[Metric]:
     yield _histogram("loop_lag_seconds", text, bounds, counters.get("loop_lag_total_ms", 0) / 1000)
 
 
+def _reads(totals: Mapping[ReadLabels, ReadCounts]) -> Iterator[Metric]:
+    reads = {labels: counts.copy() for labels, counts in totals.items()}  # Reads continue between the families.
+    names = ReadLabels._fields
+    served = {labels: sum(counts.durations) for labels, counts in reads.items()}
+    yield _counter("reads", "Lookups and pulls that this node served.", names, served)
+    durations = {labels: (counts.durations, counts.seconds) for labels, counts in reads.items()}
+    text = "Time from the arrival of a lookup or pull until its response is sent."
+    yield _histograms("read_duration_seconds", text, names, DURATIONS_S, durations)
+    ages = {labels: (counts.ages, counts.age_ms / 1000) for labels, counts in reads.items() if any(counts.ages)}
+    text = "Upper limit on the age of the state that a linearizable or bounded read returned."
+    yield _histograms("read_staleness_seconds", text, names, [limit / 1000 for limit in AGES_MS], ages)
+    rejected = {(*labels, why): count for labels, counts in reads.items() for why, count in counts.rejections.items()}
+    yield _counter("read_rejections", "Lookups and pulls that this node rejected.", [*names, "reason"], rejected)
+    # Every model that is read gets a series, even with 0. Otherwise, Prometheus would miss the first increase.
+    unconfirmed: Counter[tuple[str, str]] = Counter()
+    for labels, count in served.items():
+        unconfirmed[labels.model, labels.kind] += count if labels.consistency == UNCONFIRMED else 0
+    text = "Reads that returned a state of unknown age, because no replica could confirm that it was current."
+    yield _counter("unconfirmed_reads", text, ["model", "kind"], unconfirmed)
+
+
 def _tables(groups: Iterable[pb.GroupState]) -> Iterator[Metric]:
     parts = {(one.model_name, one.table, str(state.group)): one for state in groups for one in reversed(state.tables)}
     labels = ["model", "table", "group"]
@@ -385,3 +408,16 @@ def _histogram(name: str, text: str, buckets: list[tuple[str, float]], total: fl
     from prometheus_client.core import HistogramMetricFamily
 
     return HistogramMetricFamily(f"paramserver_{name}", text, buckets=buckets, sum_value=total)
+
+
+def _histograms(
+    name: str, text: str, labels: Iterable[str], limits: Sequence[float], values: Mapping[Any, tuple[list[int], float]]
+) -> Metric:
+    """Return a histogram with labels. Each value consists of the count per bucket and the sum of all observations."""
+    from prometheus_client.core import HistogramMetricFamily
+
+    family = HistogramMetricFamily(f"paramserver_{name}", text, labels=list(labels))
+    bounds = [*map(str, limits), "+Inf"]
+    for key, (counts, total) in values.items():
+        family.add_metric(key, list(zip(bounds, accumulate(counts), strict=True)), total)
+    return family

@@ -6,12 +6,14 @@ import asyncio
 from types import SimpleNamespace
 from typing import Any
 
+from paramserver.common.errors import Reason
 from paramserver.model.run_versions import RUN_LAYOUT, Label, tensor_name
 from paramserver.model.spec import Mode
 from paramserver.server.catalogue.state import Member, RoundRecord
 from paramserver.server.observe.disk_space import DiskSpace, Space
 from paramserver.server.observe.load import Load
 from paramserver.server.observe.metrics import GAUGES, Metrics
+from paramserver.server.observe.reads import read_labels
 from paramserver.server.observe.steps import StepFigures
 from paramserver.v1 import paramserver_pb2 as pb
 
@@ -52,6 +54,9 @@ def full_scrape() -> str:
     steps, load = StepFigures(Clock()), Load()
     load.stream(1, 7).pushed(10)
     load.push_streams[7] += 1
+    lookup = read_labels("mine", "lookup", linearizable=True)
+    load.reads.served(lookup, 0.001, 1)
+    load.reads.rejected(lookup, Reason.BUSY)
     steps.contributed(7, 0, first=True, last=True)
     state = pb.GroupState(group=1, role="leader", serving=True)
     state.members.add(node=1)
