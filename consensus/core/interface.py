@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from dataclasses import field
 from enum import IntEnum
-from typing import Protocol, TypeAlias
+from typing import NamedTuple, Protocol, TypeAlias
 
 from paramserver.consensus.core.dataclass import dataclass
 
@@ -389,6 +389,20 @@ class ReadResult:
     refused: bool = False
 
 
+class ReplicaReport(NamedTuple):
+    """What a replica contributes to a quorum read. consensus/core/quorum_read.py has the rule that judges it."""
+
+    group: GroupId
+    replica: ReplicaId
+    term: int
+    last_index: int
+    leader_commit: int
+    """The commit index of a leader that has committed an entry of its own term, or else 0."""
+    partner: ReplicaId
+    """A voter that forms a quorum with this replica, or 0. A sole voter names itself."""
+    second_partner: ReplicaId
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Ready:
     """One batch of work for the host.
@@ -573,6 +587,12 @@ class Core(Protocol):
 
     def readable_index(self) -> int | None:
         """Return the applied index, or None while this replica is forgetful. This is much cheaper than `status`."""
+
+    def report(self) -> ReplicaReport:
+        """Return this replica's report for a quorum read. This changes nothing, and does not wake a quiesced group.
+
+        A replica that is forgetful, distrusted or removed returns `quorum_read.NO_REPORT`.
+        """
 
     def positions(self) -> dict[ReplicaId, int]:
         """Return a leader's best estimate of the last index that each responsive peer has stored."""

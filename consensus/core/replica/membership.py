@@ -16,6 +16,7 @@ from enum import IntEnum
 from paramserver.consensus.core.configuration import decode_configuration, members_of, next_replica_of, problem_of
 from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import Configuration, Entry, ReplicaId
+from paramserver.consensus.core.quorum_read import partners_of
 
 
 class MemberStatus(IntEnum):
@@ -36,7 +37,7 @@ class MemberStatus(IntEnum):
 class Membership:
     """The configurations of the log of the replica `me`."""
 
-    __slots__ = ("_history", "configuration", "index", "me", "members", "peers", "voters")
+    __slots__ = ("_history", "configuration", "index", "me", "members", "partners", "peers", "voters")
 
     def __init__(self, me: ReplicaId, configuration: Configuration) -> None:
         """Start from the replica's initial configuration. Raises `ValueError` if it is invalid."""
@@ -56,6 +57,8 @@ class Membership:
         """All replicas with a vote, in order of preference. In a joint configuration the outgoing ones come last."""
         self.members = members_of(configuration)
         self.peers = tuple(member for member in (*self.voters, *configuration.learners) if member != self.me)
+        self.partners = partners_of(configuration, self.me)
+        """The voters that each form a quorum with this replica, as a quorum read reports them."""
 
     # --- changes to the log -----------------------------------------------------------------------------------------
 
