@@ -731,6 +731,7 @@ class ModelDescription(google.protobuf.message.Message):
     NEWEST_FIELD_NUMBER: builtins.int
     ROLLBACKS_FIELD_NUMBER: builtins.int
     REPLACING_FIELD_NUMBER: builtins.int
+    ORIGIN_FIELD_NUMBER: builtins.int
     model: builtins.int
     """The model's ID, which is never reused."""
     generation: builtins.int
@@ -741,6 +742,10 @@ class ModelDescription(google.protobuf.message.Message):
     """In PUBLISHED mode, how often this model or another part of the same publication was rolled back."""
     replacing: builtins.bool
     """In a response to DescribeModel, whether the next generation is being loaded."""
+    origin: builtins.int
+    """If a change or a division created this model, the ID of the oldest model from which it descends by such steps alone.
+    It is 0 after a load of a checkpoint, and from servers before 0.12.0.
+    """
     @property
     def spec(self) -> global___ModelSpec: ...
     @property
@@ -780,9 +785,10 @@ class ModelDescription(google.protobuf.message.Message):
         newest: collections.abc.Iterable[global___ModelDescription] | None = ...,
         rollbacks: builtins.int = ...,
         replacing: builtins.bool = ...,
+        origin: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["spec", b"spec", "view", b"view"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "initialization_epoch", b"initialization_epoch", "model", b"model", "newest", b"newest", "open", b"open", "placement_epoch", b"placement_epoch", "published", b"published", "ranks", b"ranks", "rates", b"rates", "replacing", b"replacing", "rollbacks", b"rollbacks", "shards", b"shards", "spec", b"spec", "view", b"view"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["generation", b"generation", "initialization_epoch", b"initialization_epoch", "model", b"model", "newest", b"newest", "open", b"open", "origin", b"origin", "placement_epoch", b"placement_epoch", "published", b"published", "ranks", b"ranks", "rates", b"rates", "replacing", b"replacing", "rollbacks", b"rollbacks", "shards", b"shards", "spec", b"spec", "view", b"view"]) -> None: ...
 
 global___ModelDescription = ModelDescription
 
@@ -1167,6 +1173,7 @@ class DescribeModelRequest(google.protobuf.message.Message):
     """With `wait_ms`, the server waits up to that long for a published version above (epoch, version). `hold` means that
     the caller is reading these published weights, or the newest version of the named model. The server then retains them
     for two more seconds.
+    With `unconfirmed`, any replica of group 0 responds from its own state, which may be old. Servers before 0.12.0 ignore it.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -1177,12 +1184,14 @@ class DescribeModelRequest(google.protobuf.message.Message):
     VERSION_FIELD_NUMBER: builtins.int
     WAIT_MS_FIELD_NUMBER: builtins.int
     HOLD_FIELD_NUMBER: builtins.int
+    UNCONFIRMED_FIELD_NUMBER: builtins.int
     name: builtins.str
     model: builtins.int
     epoch: builtins.int
     version: builtins.int
     wait_ms: builtins.int
     hold: builtins.bool
+    unconfirmed: builtins.bool
     def __init__(
         self,
         *,
@@ -1192,8 +1201,9 @@ class DescribeModelRequest(google.protobuf.message.Message):
         version: builtins.int = ...,
         wait_ms: builtins.int = ...,
         hold: builtins.bool = ...,
+        unconfirmed: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "hold", b"hold", "model", b"model", "name", b"name", "version", b"version", "wait_ms", b"wait_ms"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "hold", b"hold", "model", b"model", "name", b"name", "unconfirmed", b"unconfirmed", "version", b"version", "wait_ms", b"wait_ms"]) -> None: ...
 
 global___DescribeModelRequest = DescribeModelRequest
 
@@ -4840,6 +4850,7 @@ class NodeStatus(google.protobuf.message.Message):
     MACHINE_FIELD_NUMBER: builtins.int
     FOUNDING_FIELD_NUMBER: builtins.int
     SUSPENDED_FIELD_NUMBER: builtins.int
+    READS_FIELD_NUMBER: builtins.int
     node: builtins.int
     address: builtins.str
     cluster: builtins.bytes
@@ -4906,6 +4917,10 @@ class NodeStatus(google.protobuf.message.Message):
     def suspended(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """The groups that accept no writes here because their replicas have diverged."""
 
+    @property
+    def reads(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RecentReads]:
+        """Servers before 0.12.0 omit this."""
+
     def __init__(
         self,
         *,
@@ -4939,11 +4954,73 @@ class NodeStatus(google.protobuf.message.Message):
         machine: builtins.str = ...,
         founding: global___Founding | None = ...,
         suspended: collections.abc.Iterable[builtins.int] | None = ...,
+        reads: collections.abc.Iterable[global___RecentReads] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["founding", b"founding", "pace", b"pace"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "awaited", b"awaited", "can_rebalance", b"can_rebalance", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "founding", b"founding", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "kernels", b"kernels", "machine", b"machine", "memory_capacity", b"memory_capacity", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "pace", b"pace", "progress", b"progress", "protocol", b"protocol", "recovered_bytes", b"recovered_bytes", "state", b"state", "suspended", b"suspended", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "awaited", b"awaited", "can_rebalance", b"can_rebalance", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "founding", b"founding", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "kernels", b"kernels", "machine", b"machine", "memory_capacity", b"memory_capacity", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "pace", b"pace", "progress", b"progress", "protocol", b"protocol", "reads", b"reads", "recovered_bytes", b"recovered_bytes", "state", b"state", "suspended", b"suspended", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
 
 global___NodeStatus = NodeStatus
+
+@typing.final
+class RecentReads(google.protobuf.message.Message):
+    """The lookups or pulls of one model and consistency that a node received during the last `seconds`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class Bucket(google.protobuf.message.Message):
+        """`limit` is the bucket's upper limit in seconds, and is infinite for the last one. Empty buckets are omitted."""
+
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        LIMIT_FIELD_NUMBER: builtins.int
+        COUNT_FIELD_NUMBER: builtins.int
+        limit: builtins.float
+        count: builtins.int
+        def __init__(
+            self,
+            *,
+            limit: builtins.float = ...,
+            count: builtins.int = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["count", b"count", "limit", b"limit"]) -> None: ...
+
+    MODEL_FIELD_NUMBER: builtins.int
+    KIND_FIELD_NUMBER: builtins.int
+    CONSISTENCY_FIELD_NUMBER: builtins.int
+    SECONDS_FIELD_NUMBER: builtins.int
+    DURATIONS_FIELD_NUMBER: builtins.int
+    AGES_FIELD_NUMBER: builtins.int
+    REJECTED_FIELD_NUMBER: builtins.int
+    model: builtins.str
+    kind: builtins.str
+    """"lookup" or "pull"."""
+    consistency: builtins.str
+    """"linearizable", "bounded", "version", "any" or "unconfirmed"."""
+    seconds: builtins.float
+    rejected: builtins.int
+    @property
+    def durations(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RecentReads.Bucket]:
+        """The reads that the node served, by their duration."""
+
+    @property
+    def ages(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RecentReads.Bucket]:
+        """The confirmed reads, by their staleness."""
+
+    def __init__(
+        self,
+        *,
+        model: builtins.str = ...,
+        kind: builtins.str = ...,
+        consistency: builtins.str = ...,
+        seconds: builtins.float = ...,
+        durations: collections.abc.Iterable[global___RecentReads.Bucket] | None = ...,
+        ages: collections.abc.Iterable[global___RecentReads.Bucket] | None = ...,
+        rejected: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ages", b"ages", "consistency", b"consistency", "durations", b"durations", "kind", b"kind", "model", b"model", "rejected", b"rejected", "seconds", b"seconds"]) -> None: ...
+
+global___RecentReads = RecentReads
 
 @typing.final
 class NodePace(google.protobuf.message.Message):
