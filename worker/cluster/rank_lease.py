@@ -6,6 +6,10 @@ first message (the hello) carries the epoch of its latest claim and the newest v
 
 A worker never takes a rank that another worker holds. If the metadata group (group 0) has no leader, renewals are
 simply retried, because the data groups keep working without it.
+
+Another worker may also have taken the rank and left again. Its pushes have then used the step numbers that this worker
+would use next. A worker whose pushes are not interchangeable with those of others therefore never returns to such a
+rank (S27 positions).
 """
 
 from __future__ import annotations
@@ -113,6 +117,8 @@ class RankLease:
         In elastic training, the model may have advanced without this rank. From this step on, the model waits for the
         rank.
         """
+        self._exclusive = model.spec.mode.asynchronous
+        self._had_successor = False
         self._claiming = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
 
@@ -123,6 +129,25 @@ class RankLease:
     @property
     def view(self) -> int:
         return self._view
+
+    def make_exclusive(self) -> None:
+        """Raise RankTaken, now or at a later claim, if another worker has held the rank since the first claim."""
+        self._exclusive = True
+        self._check_successor()
+
+    def _check_successor(self) -> None:
+        if self._exclusive and self._had_successor:
+            raise RankTaken(
+                f"another worker held rank {self.rank} while this worker stalled for longer than its lease, so this "
+                "worker's step and position are out of date",
+                "restart this worker or open the model again, and continue from its step and position",
+            )
+
+    def _note_epoch(self, newest: int) -> None:
+        """Compare the epoch of the rank's newest earlier lease with this worker's. Raises RankTaken."""
+        if self._grant is not None and newest > self._grant.lease_epoch:
+            self._had_successor = True
+        self._check_successor()
 
     async def claim(self) -> int:
         """Claim the rank, and return the step at which to continue (S7 restarted-rank).
@@ -149,6 +174,7 @@ class RankLease:
                     "stalled for longer than its lease; use one handle per rank",
                     holder=f"session {holder.session}",
                 )
+            self._note_epoch(holder.lease_epoch)
             await self._claim()
             self._changed()
 
@@ -163,6 +189,7 @@ class RankLease:
 
     async def _claim(self) -> int:
         grant = await self._catalogue.claim_rank(self._model, self.rank)
+        self._note_epoch(grant.lease_epoch - 1)  # Each claim adds one to the epoch.
         self._grant = grant
         self._view = max(self._view, grant.view.number)
         self.step = grant.lowest_version

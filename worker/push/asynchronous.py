@@ -113,8 +113,7 @@ class AsyncEngine(Engine):
         self.norm = SKIPPED if parts[0].kind is PushKind.SKIP else flight.control.norm
         if flight.tensors is not None:
             mark(flight.tensors, {block: one for block, one in got.items() if block < self.layout.blocks} or got)
-        if not flight.done.done():
-            flight.done.set_result(None)
+        self._complete(flight)
 
     def _note(self, got: dict[int, PulledBlock], *, with_weights: bool) -> None:
         self._clocks = clocks.lowest(one.clocks for one in got.values())

@@ -272,7 +272,7 @@ class Engine:
         )
         self._flight = flight
         if control.position is not None:
-            self.positions.begin(step, control.position, done)
+            self.positions.pending = control.position
         if self._pass_over(flight):
             return flight
         if control.position is None:
@@ -571,8 +571,15 @@ class Engine:
         self.identical = flight.control.identical and flight.gradient and not flight.unacknowledged
         if flight.tensors is not None:
             mark(flight.tensors, dict.fromkeys(range(self.layout.blocks or 1), PulledBlock(self.step)))
-        if not flight.done.done():
-            flight.done.set_result(None)
+        self._complete(flight)
+
+    def _complete(self, flight: StepInFlight) -> None:
+        if flight.done.done():
+            return
+        # Advance the position first, because another thread reads it as soon as the step is no longer in flight.
+        if flight.control.position is not None:
+            self.positions.finish(flight.step)
+        flight.done.set_result(None)
 
     # --- pulling
 

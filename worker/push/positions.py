@@ -38,7 +38,7 @@ def decoded(position: bytes | None) -> Position:
 
 
 class Positions:
-    """The positions of one rank, encoded as plain data. Only the event loop changes them."""
+    """The positions of one rank, encoded as plain data. Only the step in flight changes them."""
 
     def __init__(self, spec: ModelSpec, values: RankValueCalls, lease: RankLease) -> None:
         self._spec, self._values, self._lease = spec, values, lease
@@ -56,13 +56,20 @@ class Positions:
         except OlderServer:
             return
         if record is not None:
+            self._lease.make_exclusive()
             self.applied, self.pending = plain_data.loads(record.value)
             if record.step < step and self.pending is not None:
                 self._end(certain=self._spec.mode is not Mode.ELASTIC)
 
     def checked(self, position: Position) -> bytes | None:
-        """Encode the position of the next push. Raises InvalidArgument, or FailedPrecondition for another batch."""
-        given = None if position is None else plain_data.dumps(position, "position", POSITION_BYTES_MAX)
+        """Encode the position of the next push.
+
+        Raises InvalidArgument, RankTaken if the position is out of date, or FailedPrecondition for another batch.
+        """
+        given = None
+        if position is not None:
+            given = plain_data.dumps(position, "position", POSITION_BYTES_MAX)
+            self._lease.make_exclusive()
         if self.pending is None or given == self.pending:
             return given
         pending = decoded(self.pending)
@@ -75,25 +82,19 @@ class Positions:
             "push the batch from model.position to model.pending_position again, with position=model.pending_position",
         )
 
-    def begin(self, step: int, position: bytes, done: asyncio.Future[None]) -> None:
-        """Note that a push has begun. `done` completes at the end of its step."""
-        self.pending = position
-
-        def ended(_: object) -> None:
-            if not done.cancelled() and done.exception() is None:
-                elastic = self._spec.mode is Mode.ELASTIC
-                self._end(certain=not elastic or self._lease.step <= step)
-                if elastic and self.pending is None:
-                    self._confirming = asyncio.create_task(self._confirm(self._record(step + 1)))
-
-        done.add_done_callback(ended)
+    def finish(self, step: int) -> None:
+        """Note the end of a step whose position is `pending`."""
+        elastic = self._spec.mode is Mode.ELASTIC
+        self._end(certain=not elastic or self._lease.step <= step)
+        if elastic and self.pending is None:
+            self._confirming = asyncio.create_task(self._confirm(self.record(step + 1)))
 
     async def store(self, step: int) -> None:
         """Make the record of the push that has begun durable."""
         self.storing = True
         try:
             await self.flush()
-            await self._values.put(self._lease, self._record(step))
+            await self._values.put(self._lease, self.record(step))
         finally:
             self.storing = False
 
@@ -113,6 +114,6 @@ class Positions:
         else:
             log.warning(UNCERTAIN, self._spec.name, self._lease.rank, decoded(self.pending))
 
-    def _record(self, step: int) -> Record:
+    def record(self, step: int) -> Record:
         value = plain_data.dumps((self.applied, self.pending), "position", STATE_BYTES_MAX)
         return Record(POSITION_KEY, self._lease.rank, step, value)
