@@ -27,7 +27,7 @@ from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.gradients import Counts
-from paramserver.worker.push.positions import Position, decoded
+from paramserver.worker.push.positions import Position
 from paramserver.worker.tables.gradient import Rows
 from paramserver.worker.types.consistency import Consistency
 from paramserver.worker.types.param_groups import Hyperparameters
@@ -280,21 +280,23 @@ class Model:
 
     @property
     def position(self) -> Position:
-        """The `position` of this rank's last complete push that had one, also from before a restart, or else None.
+        """The `position` of this rank's last push that had one, also from before a restart, or else None.
+
+        The next batch starts here. A push in flight counts, so only its result shows that this position is durable.
 
         Raises:
             FailedPrecondition: The handle holds no rank, or the model trains in rounds.
         """
-        return decoded(self._engine.positions.applied)
+        return self._steps.position
 
     @property
     def pending_position(self) -> Position:
-        """The `position` of a push that has begun and is not complete, or None.
+        """The `position` of an interrupted push, or None. A push in flight is not interrupted.
 
         After a restart, some blocks may have that push. The next push must then have the same batch, from `position` to
         `pending_position`. Only the other blocks apply it. This property raises the same error as `position`.
         """
-        return decoded(self._engine.positions.pending)
+        return self._steps.pending_position
 
     @property
     def grad_norm(self) -> float | None:
