@@ -123,3 +123,66 @@ groups:
         annotations:
           summary: Run {{ $labels.model }} has a job but has stored no version for over an hour
           description: Losing a machine would repeat all steps since then. The job's log reports failed uploads.
+  - name: paramserver-reads
+    rules:
+      # Reads of an exact version are excluded, because they wait for a training step.
+      - alert: ParamserverLookupsSlow
+        expr: >-
+          histogram_quantile(0.99, sum by (job, model, le)
+          (rate(paramserver_read_duration_seconds_bucket{kind="lookup",consistency=~"linearizable|bounded"}[5m]))) > 0.1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: More than 1% of the lookups in model {{ $labels.model }} take over 100 ms
+          description: "`paramserver status` shows the busiest server, and whether a replica is behind."
+      - alert: ParamserverReadsRejected
+        expr: >-
+          sum by (job, model) (rate(paramserver_read_rejections_total[1m]))
+          > 0.05 * sum by (job, model) (rate(paramserver_reads_total[1m]))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The servers reject more than 5% of the reads of model {{ $labels.model }}
+          description: The label `reason` of `paramserver_read_rejections_total` names the cause, such as `busy`.
+      # A single election is over before this alert fires.
+      - alert: ParamserverReadsUnconfirmed
+        expr: sum by (job, model) (rate(paramserver_unconfirmed_reads_total[1m])) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Readers of model {{ $labels.model }} receive data of unknown age
+          description: No replica that they reach has a majority. `paramserver status` shows which nodes are missing.
+      - alert: ParamserverTableFull
+        expr: max by (job, model, table) (paramserver_table_full) == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: Table {{ $labels.table }} of model {{ $labels.model }} is full and rejects new keys
+          description: Raise its limit with `paramserver model grow`.
+      - alert: ParamserverTableFills
+        expr: >-
+          sum by (job, model, table) (max by (job, model, table, group) (paramserver_table_rows))
+          > 0.9 * max by (job, model, table) (paramserver_table_max_rows)
+          and sum by (job, model, table) (delta(paramserver_table_rows[1h])) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Table {{ $labels.table }} of model {{ $labels.model }} is more than 90% full, and growing
+          description: Raise its limit with `paramserver model grow`, or let its rows expire.
+      # The processes of `paramserver serve` need their own scrape job, with any other name.
+      - alert: ParamserverServeFails
+        expr: >-
+          sum by (job, model) (rate(paramserver_serving_requests_total{status=~"5.."}[1m]))
+          > 0.01 * sum by (job, model) (rate(paramserver_serving_requests_total[1m]))
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: More than 1% of the predictions of model {{ $labels.model }} fail
+          description: Status 503 means that rows cannot be read, and 500 that the predictor failed. See the process's log.
+      - alert: ParamserverServeStale
+        expr: paramserver_serving_staleness_seconds > 60
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} serves a stale version of model {{ $labels.model }}"
+          description: It cannot reach a majority of the servers, or cannot load the newest version. Its log names the cause.

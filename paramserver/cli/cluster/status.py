@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
-from paramserver.cli import codes, flags, load
+from paramserver.cli import codes, flags, load, reads
 from paramserver.cli.cluster import health
 from paramserver.cli.cluster.groups import marks, stops, unanswered, underway
 from paramserver.cli.flags import Flag
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     )
     from paramserver.server.observe.health import ClusterHealth
 
-DESCRIPTION = "Show the cluster's health, models, runs and tables, followed by its nodes, groups and load."
+DESCRIPTION = "Show the cluster's health, models, runs, tables and reads, followed by its nodes, groups and load."
 EPILOG = "example:\n  paramserver status --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103\n"
 FLAGS = (
     flags.SERVERS,
@@ -83,6 +83,7 @@ def as_json(answers: Sequence[Answer], view: ClusterView | None = None) -> dict[
     - `stopped`: the groups in which fewer than a majority of the voters can vote.
     - `load`: the data sizes and traffic of each group and node.
     - `tables`: the rows, memory and counters of each embedding table.
+    - `reads`: the rate, latency and staleness of the recent lookups and pulls.
     """
     from paramserver.admin import status
     from paramserver.admin.health import assess
@@ -101,6 +102,7 @@ def as_json(answers: Sequence[Answer], view: ClusterView | None = None) -> dict[
         "stopped": [asdict(one) for one in stopped(answers)],
         "load": load.as_json(answers),
         "tables": [asdict(one) for one in table_usage.usage(answers)],
+        "reads": [asdict(one) for one in reads.recent(answers)],
     }
 
 
@@ -130,6 +132,7 @@ def lines(
         out += ["", *(table(("model", *MODEL_HEAD), own, width) if own else ["no models yet"])]
     out += runs.overview(stored, width)
     out += table_usage.lines(table_usage.usage(answers), width)
+    out += reads.lines(answers, width)
     out += ["", f"cluster {escape(nodes[0].cluster)}" if nodes else "cluster unknown"]
     out += [f"protocol {escape(one)}" for one in sorted({node.protocol for node in nodes})] + [""]
     out += table(node_head, [*(_node(answer, view) for answer in answers), *_unlisted(answers, view)], width)

@@ -8,7 +8,7 @@ Messages contain unescaped text from the nodes.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.transport.fitness import Cause, State, Verdict
@@ -198,8 +198,14 @@ def _bottleneck(nodes: Mapping[int, NodeReport], peers: Sequence[PeerReport]) ->
     uses = [use for number, node in nodes.items() if number not in behind for use in _uses(node)]
     share, resource = max(uses, default=(0, ""))
     if share > BUSY:
-        return f"training is limited by {resource}"
+        return f"{'reads are' if _only_read(nodes.values()) else 'training is'} limited by {resource}"
     return resource and f"no server is saturated; the busiest resource is {resource}"
+
+
+def _only_read(nodes: Collection[NodeReport]) -> bool:
+    """Return whether clients read, while the connected workers are idle."""
+    is_pushed_to = any(state.load.pushes_per_s for node in nodes for state in node.groups)
+    return not is_pushed_to and any(node.reads for node in nodes)
 
 
 def _sets_pace(verdict: Verdict) -> bool:

@@ -7,6 +7,7 @@ from dataclasses import field
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.transport.fitness import Cause, State, Verdict
+from paramserver.server.observe.read_summary import ReadsReport, from_message
 from paramserver.v1 import paramserver_pb2
 from paramserver.wire.messages import read
 from paramserver.wire.table_usage import TableUsage
@@ -209,6 +210,7 @@ class NodeReport:
     """None for servers before 0.8.0."""
     suspended: tuple[int, ...] = ()
     machine: str = ""
+    reads: tuple[ReadsReport, ...] = ()
 
     def group(self, group: int) -> GroupReport | None:
         return next((one for one in self.groups if one.group == group), None)
@@ -280,6 +282,7 @@ def read_node(message: paramserver_pb2.NodeStatus) -> NodeReport:
         groups=tuple(sorted(map(_group, message.groups), key=lambda group: group.group)),
         counters=dict(message.counters),
         gauges=dict(message.gauges),
+        reads=tuple(map(from_message, message.reads)),
         # Older servers do not report these three fields.
         kernels=message.kernels or "numpy",
         state=message.state or "serving",

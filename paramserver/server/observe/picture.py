@@ -13,10 +13,11 @@ from typing import Any
 
 from paramserver.common.errors import Refusal
 from paramserver.server.catalogue.state import NodeState
+from paramserver.server.observe import read_summary
 from paramserver.server.observe.health import judge
 from paramserver.server.observe.history import INTERVAL_S, INTERVALS, add_commits
 from paramserver.server.observe.model_summary import summaries
-from paramserver.server.observe.node_status import PaceReport, UnreachableNode, read_node
+from paramserver.server.observe.node_status import PaceReport, UnreachableNode, reached, read_node
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
@@ -66,6 +67,7 @@ class Picture:
             UnreachableNode(address, f"node {me} cannot reach it", node) if answer is None else read_node(answer)
             for (node, address), answer in zip(places.items(), found, strict=True)
         ]
+        reads = read_summary.summaries(report for node in reached(statuses) for report in node.reads)
         return {
             "health": asdict(judge(statuses, self._groups.layout, self._groups.nodes or None)),
             "cluster": next((one.cluster.hex() for one in answers), ""),
@@ -75,6 +77,7 @@ class Picture:
             ],
             "groups": _groups([state for one in answers for state in one.groups], self._groups.layout),
             "models": summaries(answers),
+            "reads": [asdict(one) for one in reads],
             "interval_s": INTERVAL_S,
             "commits": _commits(answers),
             "alarms": [{"node": one.node, "text": text} for one in answers for text in one.alarms],

@@ -20,6 +20,7 @@ from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.protos import from_lease
 from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.observe.load import Load
+from paramserver.server.observe.read_summary import to_messages
 from paramserver.server.rpc.backup import BackupService
 from paramserver.server.rpc.block_digests import add_missing_digests
 from paramserver.server.rpc.calls import Context, MethodHandlers
@@ -124,7 +125,7 @@ class AdminService:
         groups = []
         for group in sorted(self._groups.hosted):
             state = self._group(self._groups.hosted[group], left, request.model)
-            if not request.brief:
+            if not request.brief or request.picture:
                 self._tell_load(state, self._groups.hosted[group])
             left -= len(state.blocks)
             groups.append(state)
@@ -161,6 +162,8 @@ class AdminService:
         )
         if not request.brief:
             self._add_awaited(status)
+        if not request.brief or request.picture:
+            status.reads.extend(to_messages(self._load.reads))
         if request.picture:
             self._sources.add_page_fields(status)
         return status

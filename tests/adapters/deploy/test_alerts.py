@@ -130,3 +130,49 @@ def test_alerts_agree_with_the_verdict_of_status(metrics: dict[str, int], alert:
         yaml.dump({"rule_files": [str(DEPLOY / "prometheus" / "alerts.yml")], "tests": [test]})
     )
     promtool("test", "rules", str(tmp_path / "test.yml"))
+
+
+LATENCIES = 'read_duration_seconds_bucket{model="m",kind="lookup",consistency="%s",le="%s"}'
+
+
+def latencies(consistency: str, *, fast_per_sample: int) -> dict[str, str]:
+    """Of 100 lookups per sample, the given number take at most 100 ms."""
+    counts = {"0.1": fast_per_sample, "1.0": 100, "+Inf": 100}
+    return {LATENCIES % (consistency, limit): f"0+{count}x80" for limit, count in counts.items()}
+
+
+@pytest.mark.parametrize(
+    ("metrics", "alert"),
+    [
+        (latencies("linearizable", fast_per_sample=100), ""),
+        (latencies("linearizable", fast_per_sample=90), "LookupsSlow"),
+        (latencies("version", fast_per_sample=90), ""),
+        ({"reads_total": "0+100x80", "read_rejections_total": "0+1x80"}, ""),
+        ({"reads_total": "0+100x80", "read_rejections_total": "0+10x80"}, "ReadsRejected"),
+        ({"unconfirmed_reads_total": "0x76 9x4"}, ""),  # An election has just happened.
+        ({"unconfirmed_reads_total": "0+1x80"}, "ReadsUnconfirmed"),
+        ({"table_full": "1x80"}, "TableFull"),
+        ({"table_rows": "9500+1x80", "table_max_rows": "10000x80"}, "TableFills"),
+        ({"table_rows": "10000x80", "table_max_rows": "10000x80"}, ""),  # The table has a fixed set of keys.
+        ({'serving_requests_total{status="400"}': "0+9x80"}, ""),
+        ({'serving_requests_total{status="503"}': "0+9x80"}, "ServeFails"),
+        ({"serving_staleness_seconds": "0+15x80"}, "ServeStale"),
+    ],
+)
+def test_alerts_cover_lookups_rows_and_serve(metrics: dict[str, str], alert: str, tmp_path: Path) -> None:
+    inputs = [{"series": f"paramserver_{name}", "values": values} for name, values in metrics.items()]
+    inputs.append({"series": 'up{job="paramserver"}', "values": "1x80"})
+    firing = [{"labels": f'{{alertname="Paramserver{alert}"}}', "value": 1}] if alert else []
+    check = {"expr": 'max by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "20m", "exp_samples": firing}
+    test = {"interval": "15s", "input_series": inputs, "promql_expr_test": [check]}
+    rules = [str(DEPLOY / "prometheus" / "alerts.yml")]
+    (tmp_path / "test.yml").write_text(yaml.dump({"rule_files": rules, "evaluation_interval": "15s", "tests": [test]}))
+    promtool("test", "rules", str(tmp_path / "test.yml"))
+
+
+def test_every_query_of_the_dashboard_is_valid(tmp_path: Path) -> None:
+    panels = json.loads((DEPLOY / "grafana" / "paramserver.json").read_text())["panels"]
+    queries = [target["expr"].replace("$__rate_interval", "1m") for panel in panels for target in panel["targets"]]
+    rules = [{"record": f"query_{number}", "expr": query} for number, query in enumerate(queries)]
+    (tmp_path / "rules.yml").write_text(yaml.dump({"groups": [{"name": "dashboard", "rules": rules}]}))
+    promtool("check", "rules", str(tmp_path / "rules.yml"))

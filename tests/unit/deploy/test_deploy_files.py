@@ -16,6 +16,7 @@ import yaml
 from paramserver.cli.entry import run
 from paramserver.cli.jobs import launch
 from paramserver.processes.child import TERMINATE_TIMEOUT_S
+from paramserver.serving.figures import Figures
 from tests.unit.server.observe.metrics_helpers import full_scrape
 from tools import chart
 
@@ -84,7 +85,10 @@ def test_dashboard_alerts_and_manual_match_the_exported_metrics() -> None:
     queries += [target["expr"] for panel in board["panels"] for target in panel["targets"]]
     named = {name for query in queries for name in re.findall(r"\b(?:paramserver|process)_\w+", query)}
     assert len(named) > 10
-    assert named - exported == set()
+    figures = Figures("mine")
+    figures.answered(200, 0.1)
+    of_serve = set(re.findall(r"^paramserver_\w+", figures.text(None, 0, 0).decode(), re.MULTILINE))
+    assert named - exported - of_serve == set()
     page = (DEPLOY.parent / "docs" / "operate" / "monitoring.md").read_text()
     documented = {
         f"paramserver_{name}" for name in re.findall(r"`([a-z_]+)(?:\{[a-z,]+\})?`", page.split("## Metrics")[1])

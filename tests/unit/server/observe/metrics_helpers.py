@@ -60,6 +60,7 @@ def full_scrape() -> str:
     steps.contributed(7, 0, first=True, last=True)
     state = pb.GroupState(group=1, role="leader", serving=True)
     state.members.add(node=1)
+    state.tables.add(model_name="mine", table="ids")
 
     async def status(_: pb.StatusRequest) -> pb.NodeStatus:
         return pb.NodeStatus(node=1, state="serving", groups=[state], pace=pb.NodePace(peers=[pb.PeerPace(node=2)]))

@@ -7,12 +7,14 @@ import pytest
 from paramserver.server.catalogue.state import NodeRecord, NodeState
 from paramserver.server.observe.health import judge
 from paramserver.server.observe.node_status import (
+    LoadReport,
     MemberReport,
     PaceReport,
     PeerReport,
     UnreachableNode,
     VerdictReport,
 )
+from paramserver.server.observe.read_summary import ReadsReport
 from paramserver.server.observe.redundancy import groups_needing
 from tests.unit.cli.status_helpers import healthy_nodes
 
@@ -257,3 +259,12 @@ def test_a_node_that_receives_a_replica_is_judged_by_each_of_its_voters(verdict,
 def test_the_summary_counts_no_stale_address_or_dead_spare():
     silent = [UnreachableNode("old:1", "refused"), UnreachableNode("spare:1", "refused", 4)]
     assert judge([*healthy_nodes(), *silent]).summary.startswith("3 of 3 nodes respond")
+
+
+def test_idle_workers_do_not_make_the_readers_bottleneck_that_of_training():
+    leader, second, third = healthy_nodes()
+    reads = (ReadsReport("m", "lookup", "linearizable", 10.0, ((0.001, 5),), (), 0),)
+    leader = replace(leader, gauges={"push_streams": 1}, reads=reads, pace=PaceReport(cpu_cores=1.5))
+    assert judge([leader, second, third]).bottleneck == "reads are limited by the CPU of node 1 (1.5 cores)"
+    pushed_to = with_replicas(leader, load=LoadReport(pushes_per_s=1.0))
+    assert judge([pushed_to, second, third]).bottleneck.startswith("training is limited by")

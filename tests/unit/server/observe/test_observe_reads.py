@@ -1,14 +1,20 @@
 """The counters of lookups and pulls, and the metrics that a server exports for them."""
 
 import asyncio
+import json
+from dataclasses import asdict
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from paramserver.cli import reads as shown
 from paramserver.common.errors import Reason
 from paramserver.server.observe.load import Load
+from paramserver.server.observe.node_status import read_node
+from paramserver.server.observe.read_summary import to_messages
 from paramserver.server.observe.reads import LABELS_MAX, WINDOW_S, Reads, read_labels
 from paramserver.server.observe.steps import StepFigures
+from paramserver.v1 import paramserver_pb2 as pb
 from tests.unit.server.observe.metrics_helpers import Clock, metrics
 
 LOOKUP = read_labels("m", "lookup", linearizable=True)
@@ -76,3 +82,25 @@ def test_idle_models_lose_their_counters_before_a_busy_one():
         reads.sample(number)
     assert len(reads.totals) == LABELS_MAX
     assert sum(reads.totals[LOOKUP].durations) == 2 * LABELS_MAX
+
+
+def node_with(*served):
+    """Return the status of a node that has served these (labels, seconds, age) within ten seconds."""
+    reads = Reads()
+    reads.sample(0)
+    for one in served:
+        reads.served(*one)
+    reads.sample(10)
+    return read_node(pb.NodeStatus(reads=to_messages(reads)))
+
+
+def test_status_computes_percentiles_over_all_nodes():
+    """One node serves only slow lookups. They are 2% of all, so they set the p99 but not the median."""
+    fast, slow = node_with(*[(LOOKUP, 0.0004, 1)] * 980), node_with(*[(LOOKUP, 0.04, 70)] * 20)
+    assert " ".join(shown.lines([fast, slow])[-1].split()) == "m lookup linearizable 100 0 <0.5 ms <50 ms <100 ms"
+
+
+def test_status_shows_unconfirmed_and_very_slow_reads():
+    node = node_with((read_labels("m", "pull", unconfirmed=True), 20, None))
+    assert " ".join(shown.lines([node])[-1].split()) == "m pull unconfirmed 0.1 0 >5 s >5 s UNKNOWN"
+    json.dumps(asdict(node), allow_nan=False)
