@@ -7,12 +7,13 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, Protocol
 
 from paramserver.worker.api.model.creation import start_over
 from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import ParameterServerError
+from paramserver.worker.errors import InvalidArgument, ParameterServerError
+from paramserver.worker.push.positions import Position
 
 log = logging.getLogger("paramserver")
 
@@ -68,6 +69,16 @@ class WorkerSteps:
     skipped: bool = False
 
 
+class OpenStream(Protocol):
+    """The loop of `Model.stream`, as the pushes of its handle see it."""
+
+    def position_of_push(self, given: Position) -> Position: ...
+
+    def name_batch_in(self, error: InvalidArgument) -> None: ...
+
+    def close(self) -> None: ...
+
+
 class TrainingLoop:
     """The loop over the steps of one handle. Its subclass `ModelSteps` pushes them."""
 
@@ -80,6 +91,13 @@ class TrainingLoop:
         self.when_finished: Callable[[], None] | None = None
         """Called if a training loop begins with no steps left to run. The callback may raise an error."""
         self.on_worker: WorkerSteps | None = None
+        self.stream: OpenStream | None = None
+        self.before_stream: Callable[[], None] | None = None
+        """Called by `Model.stream`. An adapter that cannot train on a stream raises an error."""
+        self.step_without_gradient: Callable[[], None] | None = None
+        """How an adapter makes the step of a skipped or empty batch, if it must make all steps itself."""
+        self.adapter_position: Position = None
+        """The position that an adapter was given for the step that it is making."""
 
     @property
     def step(self) -> int:
@@ -90,6 +108,24 @@ class TrainingLoop:
     def unobserved(self) -> Future[Any] | None:
         """The future of the last push, if the script has never waited for it."""
         return None if self.pending is None or self.pending._observed else self.pending
+
+    def position_of_push(self, given: Position) -> Position:
+        """Return the position that a push carries. Raises FailedPrecondition if a stream has no batch for it."""
+        if given is None:
+            given = self.adapter_position
+        return given if self.stream is None else self.stream.position_of_push(given)
+
+    def name_batch_in(self, error: InvalidArgument) -> None:
+        """Add the partitions and offsets of a stream's batch to the error that rejects its gradient."""
+        if self.stream is not None:
+            self.stream.name_batch_in(error)
+
+    def restore_positions(self, timeout: float | None) -> None:
+        """Read the positions again after a `seek`, so that the batch of a repeated step is pending again."""
+        positions = self._handle.engine.positions
+        if positions.applied is not None:
+            what = f"position of {self._handle.name!r}"
+            self._handle.calls.result(self._handle.calls.start(positions.restore(self.step), timeout, what))
 
     def settle(self, version: int | None = None) -> None:
         """If the optimizer runs on the workers, wait for its upload. Call this before the script reads the model.
