@@ -192,6 +192,7 @@ class Refusal(WireError):
         lease_ends_ms: int = 0,
         epoch: int = 0,
         rank: int = 0,
+        applied: int = 0,
     ) -> None:
         super().__init__(shown(message))
         self.reason = reason
@@ -214,6 +215,7 @@ class Refusal(WireError):
         self.lease_ends_ms = lease_ends_ms
         self.epoch = epoch
         self.rank = rank
+        self.applied = applied
 
     @property
     def retryable(self) -> bool:
@@ -243,6 +245,7 @@ class Refusal(WireError):
             lease_ends_ms=self.lease_ends_ms,
             epoch=self.epoch,
             rank=self.rank,
+            applied=self.applied,
         ).SerializeToString()
 
     @classmethod
@@ -280,6 +283,7 @@ class Refusal(WireError):
             lease_ends_ms=parsed.lease_ends_ms,
             epoch=parsed.epoch,
             rank=parsed.rank,
+            applied=parsed.applied,
         )
 
 

@@ -277,6 +277,7 @@ class ErrorDetail(google.protobuf.message.Message):
     HOLDER_NAME_FIELD_NUMBER: builtins.int
     CONDITION_FIELD_NUMBER: builtins.int
     FEATURE_FIELD_NUMBER: builtins.int
+    APPLIED_FIELD_NUMBER: builtins.int
     reason: builtins.str
     """A name such as NOT_LEADER or VIEW_CHANGED. common/errors.py lists all names."""
     field: builtins.str
@@ -302,6 +303,8 @@ class ErrorDetail(google.protobuf.message.Message):
     """
     feature: builtins.str
     """With the condition OLDER_SERVER, the missing feature if it has a name."""
+    applied: builtins.int
+    """With UNCONFIRMED, the last log entry that the replica has applied. Since 0.12.0."""
     def __init__(
         self,
         *,
@@ -323,9 +326,10 @@ class ErrorDetail(google.protobuf.message.Message):
         holder_name: builtins.str = ...,
         condition: builtins.str | None = ...,
         feature: builtins.str = ...,
+        applied: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_condition", b"_condition", "condition", b"condition"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_condition", b"_condition", "condition", b"condition", "epoch", b"epoch", "expected", b"expected", "feature", b"feature", "field", b"field", "group", b"group", "hint", b"hint", "holder", b"holder", "holder_name", b"holder_name", "leader_address", b"leader_address", "lease_ends_ms", b"lease_ends_ms", "rank", b"rank", "reason", b"reason", "received", b"received", "retry_after_ms", b"retry_after_ms", "term", b"term", "version", b"version", "view", b"view"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_condition", b"_condition", "applied", b"applied", "condition", b"condition", "epoch", b"epoch", "expected", b"expected", "feature", b"feature", "field", b"field", "group", b"group", "hint", b"hint", "holder", b"holder", "holder_name", b"holder_name", "leader_address", b"leader_address", "lease_ends_ms", b"lease_ends_ms", "rank", b"rank", "reason", b"reason", "received", b"received", "retry_after_ms", b"retry_after_ms", "term", b"term", "version", b"version", "view", b"view"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_condition", b"_condition"]) -> typing.Literal["condition"] | None: ...
 
 global___ErrorDetail = ErrorDetail
@@ -2446,6 +2450,7 @@ class BlockHeader(google.protobuf.message.Message):
     DIVISOR_FIELD_NUMBER: builtins.int
     ABSENT_FIELD_NUMBER: builtins.int
     DIGEST_FIELD_NUMBER: builtins.int
+    EDITS_FIELD_NUMBER: builtins.int
     LEARNING_RATE_FIELD_NUMBER: builtins.int
     block: builtins.int
     step: builtins.int
@@ -2477,6 +2482,8 @@ class BlockHeader(google.protobuf.message.Message):
     """In SUMMED, a little-endian bit mask. Bit n is set if no rank had a value for the block's n-th tensor."""
     digest: builtins.bytes
     """In APPLIED and DUPLICATE, the digest of the block's weights and optimizer state at `version`."""
+    edits: builtins.int
+    """In a lookup, the number of EditRows commands that the rows may include. Pass it as `min_edits` to never go back."""
     learning_rate: builtins.float
     """In APPLIED, the learning rate that SetLearningRate assigned to the step."""
     @property
@@ -2521,10 +2528,11 @@ class BlockHeader(google.protobuf.message.Message):
         divisor: builtins.int = ...,
         absent: builtins.bytes = ...,
         digest: builtins.bytes = ...,
+        edits: builtins.int = ...,
         learning_rate: builtins.float | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_learning_rate", b"_learning_rate", "_norm", b"_norm", "lane", b"lane", "learning_rate", b"learning_rate", "norm", b"norm"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_learning_rate", b"_learning_rate", "_norm", b"_norm", "absent", b"absent", "age_ms", b"age_ms", "block", b"block", "clocks", b"clocks", "codec", b"codec", "crc", b"crc", "digest", b"digest", "divisor", b"divisor", "holds", b"holds", "identical", b"identical", "lane", b"lane", "learning_rate", b"learning_rate", "norm", b"norm", "records", b"records", "returns_sums", b"returns_sums", "scalars", b"scalars", "status", b"status", "step", b"step", "term", b"term", "version", b"version", "view", b"view", "warnings", b"warnings"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_learning_rate", b"_learning_rate", "_norm", b"_norm", "absent", b"absent", "age_ms", b"age_ms", "block", b"block", "clocks", b"clocks", "codec", b"codec", "crc", b"crc", "digest", b"digest", "divisor", b"divisor", "edits", b"edits", "holds", b"holds", "identical", b"identical", "lane", b"lane", "learning_rate", b"learning_rate", "norm", b"norm", "records", b"records", "returns_sums", b"returns_sums", "scalars", b"scalars", "status", b"status", "step", b"step", "term", b"term", "version", b"version", "view", b"view", "warnings", b"warnings"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_learning_rate", b"_learning_rate"]) -> typing.Literal["learning_rate"] | None: ...
     @typing.overload
@@ -2579,6 +2587,7 @@ class LookupRequest(google.protobuf.message.Message):
     KEEP_LANE_FIELD_NUMBER: builtins.int
     SMALL_LOOKUPS_FIELD_NUMBER: builtins.int
     MIN_EDITS_FIELD_NUMBER: builtins.int
+    UNCONFIRMED_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     group: builtins.int
     model: builtins.int
@@ -2603,6 +2612,8 @@ class LookupRequest(google.protobuf.message.Message):
     """With `keep_lane`, a hint that the responses will be small. It affects only speed."""
     min_edits: builtins.int
     """A replica that has applied fewer EditRows commands rejects the lookup."""
+    unconfirmed: builtins.bool
+    """As in PullRequest."""
     @property
     def page(self) -> global___PageRequest:
         """Requests one page of stored rows instead of `keys`. This needs a pinned version."""
@@ -2633,12 +2644,79 @@ class LookupRequest(google.protobuf.message.Message):
         keep_lane: builtins.bool = ...,
         small_lookups: builtins.bool = ...,
         min_edits: builtins.int = ...,
+        unconfirmed: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["min_version", b"min_version", "page", b"page", "version", b"version", "want", b"want"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["block", b"block", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "generation", b"generation", "group", b"group", "keep_lane", b"keep_lane", "keys", b"keys", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_edits", b"min_edits", "min_version", b"min_version", "model", b"model", "page", b"page", "pin", b"pin", "placement_epoch", b"placement_epoch", "small_lookups", b"small_lookups", "version", b"version", "want", b"want"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["block", b"block", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "generation", b"generation", "group", b"group", "keep_lane", b"keep_lane", "keys", b"keys", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_edits", b"min_edits", "min_version", b"min_version", "model", b"model", "page", b"page", "pin", b"pin", "placement_epoch", b"placement_epoch", "small_lookups", b"small_lookups", "unconfirmed", b"unconfirmed", "version", b"version", "want", b"want"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["want", b"want"]) -> typing.Literal["version", "min_version"] | None: ...
 
 global___LookupRequest = LookupRequest
+
+@typing.final
+class PreparedFrame(google.protobuf.message.Message):
+    """The client's first frame has `prepare`. If the server's first frame has `lane`, all lookups use that data connection.
+    Otherwise, each further frame has one `message` in the format of wire/prepared.py.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    PREPARE_FIELD_NUMBER: builtins.int
+    LANE_FIELD_NUMBER: builtins.int
+    MESSAGE_FIELD_NUMBER: builtins.int
+    message: builtins.bytes
+    @property
+    def prepare(self) -> global___PreparedModel: ...
+    @property
+    def lane(self) -> global___LaneOffer: ...
+    def __init__(
+        self,
+        *,
+        prepare: global___PreparedModel | None = ...,
+        lane: global___LaneOffer | None = ...,
+        message: builtins.bytes = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["lane", b"lane", "prepare", b"prepare"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["lane", b"lane", "message", b"message", "prepare", b"prepare"]) -> None: ...
+
+global___PreparedFrame = PreparedFrame
+
+@typing.final
+class PreparedModel(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CLUSTER_FIELD_NUMBER: builtins.int
+    MODEL_FIELD_NUMBER: builtins.int
+    GENERATION_FIELD_NUMBER: builtins.int
+    PLACEMENT_EPOCH_FIELD_NUMBER: builtins.int
+    GROUPS_FIELD_NUMBER: builtins.int
+    BLOCKS_FIELD_NUMBER: builtins.int
+    LANE_FIELD_NUMBER: builtins.int
+    cluster: builtins.bytes
+    model: builtins.int
+    generation: builtins.int
+    placement_epoch: builtins.int
+    blocks: builtins.int
+    """The model's number of dense blocks."""
+    lane: builtins.int
+    """As in PullRequest."""
+    @property
+    def groups(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The group of each part of the tables."""
+
+    def __init__(
+        self,
+        *,
+        cluster: builtins.bytes = ...,
+        model: builtins.int = ...,
+        generation: builtins.int = ...,
+        placement_epoch: builtins.int = ...,
+        groups: collections.abc.Iterable[builtins.int] | None = ...,
+        blocks: builtins.int = ...,
+        lane: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "cluster", b"cluster", "generation", b"generation", "groups", b"groups", "lane", b"lane", "model", b"model", "placement_epoch", b"placement_epoch"]) -> None: ...
+
+global___PreparedModel = PreparedModel
 
 @typing.final
 class LookupRequests(google.protobuf.message.Message):
@@ -2834,6 +2912,7 @@ class PullRequest(google.protobuf.message.Message):
     LANE_KEY_FIELD_NUMBER: builtins.int
     MIN_CLOCKS_FIELD_NUMBER: builtins.int
     PIN_FIELD_NUMBER: builtins.int
+    UNCONFIRMED_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     group: builtins.int
     model: builtins.int
@@ -2871,6 +2950,10 @@ class PullRequest(google.protobuf.message.Message):
     lane_key: builtins.bytes
     """The key of a lane that an earlier pull left open. The server may offer that lane again."""
     pin: builtins.int
+    unconfirmed: builtins.bool
+    """The reader wanted a confirmation, but no replica could give one. The server counts such reads, and reports in
+    `age_ms` when its state was last confirmed, or 0 if it does not know.
+    """
     @property
     def blocks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """Sorted block numbers without duplicates. An empty list selects all of the model's blocks in this group."""
@@ -2903,9 +2986,10 @@ class PullRequest(google.protobuf.message.Message):
         lane_key: builtins.bytes = ...,
         min_clocks: collections.abc.Iterable[builtins.int] | None = ...,
         pin: builtins.int = ...,
+        unconfirmed: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_if_newer_than", b"_if_newer_than", "if_newer_than", b"if_newer_than", "min_version", b"min_version", "version", b"version", "want", b"want"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_if_newer_than", b"_if_newer_than", "blocks", b"blocks", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "codec", b"codec", "current", b"current", "generation", b"generation", "group", b"group", "if_newer_than", b"if_newer_than", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_version", b"min_version", "model", b"model", "part", b"part", "patient", b"patient", "pin", b"pin", "placement_epoch", b"placement_epoch", "version", b"version", "want", b"want"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_if_newer_than", b"_if_newer_than", "blocks", b"blocks", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "codec", b"codec", "current", b"current", "generation", b"generation", "group", b"group", "if_newer_than", b"if_newer_than", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_version", b"min_version", "model", b"model", "part", b"part", "patient", b"patient", "pin", b"pin", "placement_epoch", b"placement_epoch", "unconfirmed", b"unconfirmed", "version", b"version", "want", b"want"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_if_newer_than", b"_if_newer_than"]) -> typing.Literal["if_newer_than"] | None: ...
     @typing.overload

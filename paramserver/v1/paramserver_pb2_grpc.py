@@ -720,6 +720,11 @@ class DataStub(object):
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.LookupRequest.SerializeToString,
                 response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.BlockFrame.FromString,
                 )
+        self.PrepareLookups = channel.stream_stream(
+                '/paramserver.v1.Data/PrepareLookups',
+                request_serializer=paramserver_dot_v1_dot_paramserver__pb2.PreparedFrame.SerializeToString,
+                response_deserializer=paramserver_dot_v1_dot_paramserver__pb2.PreparedFrame.FromString,
+                )
         self.LoadRows = channel.unary_unary(
                 '/paramserver.v1.Data/LoadRows',
                 request_serializer=paramserver_dot_v1_dot_paramserver__pb2.LoadRowsRequest.SerializeToString,
@@ -791,6 +796,13 @@ class DataServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PrepareLookups(self, request_iterator, context):
+        """Opens a connection on which the Python client sends lookups with a fixed header. Since 0.12.0.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def LoadRows(self, request, context):
         """Loads table rows before the model is opened. Served by the group's leader.
         """
@@ -849,6 +861,11 @@ def add_DataServicer_to_server(servicer, server):
                     servicer.Lookup,
                     request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.LookupRequest.FromString,
                     response_serializer=paramserver_dot_v1_dot_paramserver__pb2.BlockFrame.SerializeToString,
+            ),
+            'PrepareLookups': grpc.stream_stream_rpc_method_handler(
+                    servicer.PrepareLookups,
+                    request_deserializer=paramserver_dot_v1_dot_paramserver__pb2.PreparedFrame.FromString,
+                    response_serializer=paramserver_dot_v1_dot_paramserver__pb2.PreparedFrame.SerializeToString,
             ),
             'LoadRows': grpc.unary_unary_rpc_method_handler(
                     servicer.LoadRows,
@@ -992,6 +1009,23 @@ class Data(object):
         return grpc.experimental.unary_stream(request, target, '/paramserver.v1.Data/Lookup',
             paramserver_dot_v1_dot_paramserver__pb2.LookupRequest.SerializeToString,
             paramserver_dot_v1_dot_paramserver__pb2.BlockFrame.FromString,
+            options, channel_credentials,
+            insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
+
+    @staticmethod
+    def PrepareLookups(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_stream(request_iterator, target, '/paramserver.v1.Data/PrepareLookups',
+            paramserver_dot_v1_dot_paramserver__pb2.PreparedFrame.SerializeToString,
+            paramserver_dot_v1_dot_paramserver__pb2.PreparedFrame.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

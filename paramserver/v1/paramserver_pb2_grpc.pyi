@@ -439,6 +439,12 @@ class DataStub:
     ]
     """Reads rows of embedding tables from any replica."""
 
+    PrepareLookups: grpc.StreamStreamMultiCallable[
+        paramserver.v1.paramserver_pb2.PreparedFrame,
+        paramserver.v1.paramserver_pb2.PreparedFrame,
+    ]
+    """Opens a connection on which the Python client sends lookups with a fixed header. Since 0.12.0."""
+
     LoadRows: grpc.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.LoadRowsRequest,
         paramserver.v1.paramserver_pb2.LoadRowsResponse,
@@ -503,6 +509,12 @@ class DataAsyncStub:
         paramserver.v1.paramserver_pb2.BlockFrame,
     ]
     """Reads rows of embedding tables from any replica."""
+
+    PrepareLookups: grpc.aio.StreamStreamMultiCallable[
+        paramserver.v1.paramserver_pb2.PreparedFrame,
+        paramserver.v1.paramserver_pb2.PreparedFrame,
+    ]
+    """Opens a connection on which the Python client sends lookups with a fixed header. Since 0.12.0."""
 
     LoadRows: grpc.aio.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.LoadRowsRequest,
@@ -582,6 +594,14 @@ class DataServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[collections.abc.Iterator[paramserver.v1.paramserver_pb2.BlockFrame], collections.abc.AsyncIterator[paramserver.v1.paramserver_pb2.BlockFrame]]:
         """Reads rows of embedding tables from any replica."""
+
+    @abc.abstractmethod
+    def PrepareLookups(
+        self,
+        request_iterator: _MaybeAsyncIterator[paramserver.v1.paramserver_pb2.PreparedFrame],
+        context: _ServicerContext,
+    ) -> typing.Union[collections.abc.Iterator[paramserver.v1.paramserver_pb2.PreparedFrame], collections.abc.AsyncIterator[paramserver.v1.paramserver_pb2.PreparedFrame]]:
+        """Opens a connection on which the Python client sends lookups with a fixed header. Since 0.12.0."""
 
     @abc.abstractmethod
     def LoadRows(

@@ -52,7 +52,7 @@ IDENTITY_BYTES = 16
 _HEADER_TAG = 0x0A  # field 1, length-delimited
 _PAYLOAD_TAG = 0x7A  # field 15, length-delimited
 _EMPTY = memoryview(b"")
-_SINGLE = ("view", "term", "age_ms", "holds", "identical", "records", "returns_sums", "divisor", "digest")
+_SINGLE = ("view", "term", "age_ms", "holds", "identical", "records", "returns_sums", "divisor", "digest", "edits")
 _REPEATED = ("clocks", "warnings", "scalars")
 _single_fields, _repeated_fields = attrgetter(*_SINGLE), attrgetter(*_REPEATED)
 
@@ -216,6 +216,10 @@ class BlockFrame:
     """In APPLIED and DUPLICATE, the digest of the block's weights and optimizer state at `version`."""
     learning_rate: float | None = None
     """In APPLIED, the learning rate that `set_learning_rate` assigned to the step."""
+    edits: int = 0
+    """In a lookup, the number of writes and deletions that the rows may include. `step` is then the highest version
+    whose updates they may include, which can exceed `version` in asynchronous training.
+    """
     encoded: bytes = field(default=b"", init=False, repr=False, compare=False)
 
 
@@ -352,6 +356,7 @@ def _block(header: Any, payload: memoryview) -> BlockFrame:
         divisor=header.divisor,
         absent=int.from_bytes(header.absent, "little"),
         digest=header.digest,
+        edits=header.edits,
         learning_rate=header.learning_rate if header.HasField("learning_rate") else None,
         scalars=tuple(header.scalars),
         payload=payload,

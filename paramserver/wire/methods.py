@@ -62,6 +62,7 @@ class Method(StrEnum):
 
     PULL = "Data/Pull", Role.READER
     LOOKUP = "Data/Lookup", Role.READER
+    PREPARE_LOOKUPS = "Data/PrepareLookups", Role.READER
     FIND_ROWS = "Data/FindRows", Role.READER
     PUSH_PULL = "Data/PushPull", Role.WORKER
     INITIALIZE = "Data/Initialize", Role.WORKER

@@ -109,6 +109,14 @@ class PendingReads:
             answer = ReadIndex(result.index, result.age_ms)
             heapq.heappush(self._applying, (result.index, result.token, answer, done))
 
+    def wait_for(self, index: int, done: ReadDone, *, applied_index: int) -> None:
+        """Register a read that already has its index."""
+        if applied_index >= index:
+            done(ReadIndex(index, 0))
+        else:
+            self._token += 1
+            heapq.heappush(self._applying, (index, self._token, ReadIndex(index, 0), done))
+
     def applied(self, index: int) -> None:
         while self._applying and self._applying[0][0] <= index:
             _, _, answer, done = heapq.heappop(self._applying)

@@ -43,7 +43,12 @@ def mixed(values: Hashes) -> Hashes:
 
 def hashed(keys: Keys) -> Hashes:
     """Return the hashes of integer keys as a flat array."""
-    return mixed(np.ascontiguousarray(keys, np.int64).reshape(-1).view(HASH))
+    flat = np.ascontiguousarray(keys, np.int64).reshape(-1)
+    if kernels.native is None:
+        return mixed(flat.view(HASH))
+    hashes = np.empty(len(flat), HASH)
+    kernels.native.rows_hash(flat, hashes)
+    return hashes
 
 
 def unhashed(hashes: Hashes) -> Keys:
@@ -74,10 +79,16 @@ def cut(spec: TableSpec, hashes: Hashes, buckets: range) -> slice:
     return slice(below(hashes, spec.first_hash(buckets.start)), below(hashes, spec.first_hash(buckets.stop)))
 
 
+def is_ascending(hashes: Hashes) -> bool:
+    """Return whether the hashes are sorted and distinct."""
+    if kernels.native is not None and hashes.flags.c_contiguous:
+        return bool(kernels.native.rows_ascending(hashes))
+    return bool((hashes[1:] > hashes[:-1]).all())
+
+
 def check_hashes(spec: TableSpec, hashes: Hashes, buckets: range | None = None) -> None:
     """Raise ValueError unless the hashes are strictly ascending and belong to these buckets."""
-    native = kernels.native if hashes.flags.c_contiguous else None
-    if not (native.rows_ascending(hashes) if native else (hashes[1:] > hashes[:-1]).all()):
+    if not is_ascending(hashes):
         raise ValueError(f"table {spec.name!r}: the keys are repeated or not in the order of their hashes")
     if buckets is not None and len(hashes):
         if hashes.item(0) < spec.first_hash(buckets.start) or hashes.item(-1) >= spec.first_hash(buckets.stop):

@@ -21,11 +21,16 @@ class Pace:
 
     async def turn(self) -> None:
         """Return at once, unless this iteration has had all its turns."""
-        if self._taken < TURNS_PER_ITERATION:
-            self._take()
-        else:
+        if not self.take_free_turn():
             self._waiting.append(turn := asyncio.get_running_loop().create_future())
             await turn
+
+    def take_free_turn(self) -> bool:
+        """Take a turn and return True, unless this iteration has had all its turns."""
+        if self._taken >= TURNS_PER_ITERATION:
+            return False
+        self._take()
+        return True
 
     def _take(self) -> None:
         if not self._taken:

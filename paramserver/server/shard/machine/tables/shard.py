@@ -130,11 +130,13 @@ class TableShard(Shard):
             raise MalformedCommand(f"over {EDITS_KEPT} edits overtook this one, which may have been applied already")
         try:
             store = self.stores[command.table]
-            store.edit(Page.decode(store.spec, joined([command.page])))
+            page = Page.decode(store.spec, joined([command.page]))
+            with store.lock:  # A lookup that sees the edit must also find it counted (R10 reads-never-go-back).
+                store.edit(page)
+                edits = Edits(edits.count + 1, store.step, (*edits.recent[1 - EDITS_KEPT :], command.edit_id))
+                self.info = replace(self.info, create=replace(self.info.create, edits=edits))
         except (IndexError, ValueError) as error:
             raise MalformedCommand(str(error)) from None
-        edits = Edits(edits.count + 1, store.step, (*edits.recent[1 - EDITS_KEPT :], command.edit_id))
-        self.info = replace(self.info, create=replace(self.info.create, edits=edits))
 
     # --- rules and limits
 

@@ -166,6 +166,16 @@ class RowArrays:
         as_items(out)[:] = as_items(self.values[:, : self.spec.dim])[np.maximum(rows, 0)]
         as_items(out)[missing] = as_items(initial_rows(self.spec, hashes[missing]))
 
+    def gather_between(self, first: int, last: int, hashes: Hashes, out: Flat) -> int:
+        """Write the weights of the hashes from `first` to `last` to their places in `out`, and return their number."""
+        if kernels.native is not None:
+            return int(kernels.native.rows_lookup(self.index.cells, self._native, first, last, hashes, out))
+        places = np.flatnonzero((hashes >= np.uint64(first)) & (hashes <= np.uint64(last)))
+        own, rows = hashes[places], np.empty((len(places), self.spec.dim), FLOAT)
+        self.gather(self.index.find(own), own, rows)
+        out.reshape(-1, self.spec.dim)[places] = rows
+        return len(places)
+
     def update(self, rule: RowUpdateRule, step: int, gradients: Flat, old: OldRows) -> None:
         """Update the distinct rows `old.rows`, and write their old steps and values to `old`.
 
