@@ -9,7 +9,8 @@ A model that cannot be read is omitted and reported, so that it does not prevent
 
 Invariants of a restore:
 
-- Access tokens are restored last. A closed cluster is then opened, unless the backup lacks a model.
+- A model that cannot be restored is reported, and does not prevent the restore of the others.
+- Access tokens are restored last. A closed cluster is then opened, unless a model is missing.
 - The restored data has the same digests as the saved data, or the command fails.
 - An existing model that does not come from this backup is never modified.
 """
@@ -20,13 +21,11 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
-from datetime import datetime
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-import numpy as np
-
 from paramserver.admin import status
+from paramserver.admin.backup_checks import RUN_FILE, is_run_file, lock_token_floor, read_model, read_version
 from paramserver.admin.backup_folder import (
     GO_ON,
     BackupError,
@@ -44,6 +43,7 @@ from paramserver.admin.requests import Admin, ClusterView
 from paramserver.common.checksum import block_digest
 from paramserver.common.conditions import BUSY
 from paramserver.common.listing import listed
+from paramserver.consensus.core.dataclass import dataclass
 from paramserver.model import clocks
 from paramserver.model.grouped_update import first_scalars
 from paramserver.model.layout import Layout
@@ -56,9 +56,9 @@ from paramserver.server.shard.machine.tables.store.state import PartCounters, di
 from paramserver.wire.block_runs import blocks_in
 from paramserver.wire.table_usage import totals
 from paramserver.worker.api.client.client import Client, set_access
-from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.checkpoint.file_flat import is_large
+from paramserver.worker.checkpoint.half_pushes import fitted
 from paramserver.worker.checkpoint.save import needed_rates
 from paramserver.worker.checkpoint.tables import saved_bytes
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion, Round
@@ -88,7 +88,6 @@ T = TypeVar("T")
 LEADER_S = 30.0
 """How long a group may have no leader before the command fails. An election takes less, even on busy machines."""
 POLL_S = 0.25
-RUN_FILE = "run-"
 CUTS_MAX = 5
 """How many cuts are tried. A cut becomes unusable if a model is deleted or loaded while it is read."""
 PATIENCE_S, RETRY_S = 60.0, 1.0
@@ -102,6 +101,7 @@ def part_digests(checkpoint: Checkpoint, spec: ModelSpec, parts: int) -> dict[in
     numbered like the model's blocks of weights. The result maps each part's block number to (version, digest). `spec`
     is the spec of the loaded model. This reads all rows, and may raise `CheckpointError`.
     """
+    checkpoint = fitted(checkpoint, spec.tables, parts)
     layout, ticks = Layout(checkpoint.spec), clocks.of_parts(checkpoint.part_clocks, parts)
     versions = [sum(one) if one else checkpoint.step for one in ticks]
     digests: dict[int, list[bytes]] = {}
@@ -445,71 +445,96 @@ def version_file(version: PublishedVersion) -> str:
 # --- restore
 
 
+@dataclass(frozen=True, slots=True)
+class Restored:
+    """The result of a restore.
+
+    `failed` maps each model or published name that was not restored to its error. `behind` lists the nodes that have
+    not yet confirmed the access tokens.
+    """
+
+    failed: Mapping[str, BackupError | ParameterServerError]
+    behind: tuple[int, ...]
+
+
 def restore(
     client: Client, admin: Admin, folder: Path, manifest: Manifest, *, timeout_s: float, report: BackupProgress
-) -> tuple[int, ...]:
-    """Restore a backup whose files have been verified. Return the nodes that have not yet confirmed the access tokens.
+) -> Restored:
+    """Restore everything that can be restored from a backup.
 
     `timeout_s` applies to each model and each published version. Raises `BackupError`, `AdminError` or
-    `ParameterServerError`. Models that were restored before an error are kept, so the next call resumes.
+    `ParameterServerError` if the cluster is unsuitable or unreachable. Models that were restored before an error are
+    kept, so the next call resumes.
     """
+    lock_token = lock_token_floor(manifest, time.time())
     admin.restore_tokens(manifest.tokens, check_only=True)
     _led(admin)
-    if admin.is_closed():
+    if was_closed := admin.is_closed():
         set_access(client, Access.RESTORE)
     there = _restored(client, admin, folder, manifest)
-    if manifest.lock_token and not admin.restore_lock_token(lock_token_floor(manifest, time.time())):
+    if lock_token and not admin.restore_lock_token(lock_token):
         raise BackupError("the backup has locks, but the servers run an older version", "upgrade all servers")
+    failed: dict[str, BackupError | ParameterServerError] = {}
+
+    @contextmanager
+    def noting(name: str) -> Iterator[None]:
+        try:
+            yield
+        except (BackupError, ParameterServerError) as error:
+            # Continue only if the cause is not the cluster, which may have stopped or been opened meanwhile.
+            _led(admin)
+            if was_closed and not admin.is_closed():
+                raise
+            report.line(f"{name}: NOT RESTORED, because {error.cause}{f'; {error.hint}' * bool(error.hint)}")
+            failed[name] = error
+
     for model in manifest.models:
-        if model.name in there:
-            report.line(f"{model.name}: already restored")
-        else:
-            _load(client, admin, folder, model, timeout_s, report)
-        if model.rounds:
-            made = client.describe(model.name)
-            admin.restore_rounds(made.model, made.generation, model.rounds)
+        with noting(model.name):
+            _restore_model(client, admin, folder, model, timeout_s, report, is_loaded=model.name in there)
     for name in dict.fromkeys(one.name for one in manifest.published):
         versions = [one for one in manifest.published if one.name == name]
-        if versions[-1].stored.file.startswith(RUN_FILE):
-            _restore_run(client, admin, folder, versions[-1], timeout_s, report)
-            continue
-        _publish(client, admin, folder, versions, timeout_s, report)
-        made = client.describe(name)
-        if [one.digest.hex() for one in made.published] == [one.digest for one in versions]:
-            admin.restore_epochs(made.model, made.generation, [one.epoch for one in versions])
+        with noting(name):
+            if is_run_file(versions[-1]):
+                _restore_run(client, admin, folder, versions[-1], timeout_s, report)
+            else:
+                _publish(client, admin, folder, versions, timeout_s, report)
     set_access(client, Access.WORKER)
-    return admin.restore_tokens(manifest.tokens, then_open=not manifest.omitted)
+    return Restored(failed, admin.restore_tokens(manifest.tokens, then_open=not manifest.omitted and not failed))
 
 
-def lock_token_floor(manifest: Manifest, now_s: float) -> int:
-    """Return a number above every fencing token (lock grant number) that the old cluster can have issued.
-
-    The old cluster may have kept issuing tokens after the backup. This function therefore takes the last token in the
-    backup, and adds 1 for each microsecond since the backup finished. The result does not depend on the servers' clocks
-    in either cluster (L3 rising-tokens).
-    """
-    elapsed_s = now_s - datetime.fromisoformat(manifest.finished).timestamp()
-    if elapsed_s < 0:
-        raise BackupError(
-            f"this machine's clock is behind the time of the backup, {manifest.finished}, so lock tokens could repeat",
-            "synchronize the clock (NTP), and run the command again",
-        )
-    return manifest.lock_token + round(elapsed_s * 1e6)
+def _restore_model(
+    client: Client,
+    admin: Admin,
+    folder: Path,
+    model: StoredModel,
+    timeout_s: float,
+    report: BackupProgress,
+    *,
+    is_loaded: bool,
+) -> None:
+    if is_loaded:
+        report.line(f"{model.name}: already restored")
+    else:
+        _load(client, admin, folder, model, timeout_s, report)
+    if model.rounds:
+        made = client.describe(model.name)
+        admin.restore_rounds(made.model, made.generation, model.rounds)
 
 
 def _load(
     client: Client, admin: Admin, folder: Path, model: StoredModel, timeout_s: float, report: BackupProgress
 ) -> None:
-    path = folder / model.stored.file
+    with report.progress(f"checking {model.name}") as checking:
+        checkpoint = read_model(folder, model, lambda done: checking(done, model.stored.size))
 
     def load() -> None:
         with report.progress(model.name) as progress:
-            client.load(path, timeout=timeout_s, progress=progress)
+            client.load(folder / model.stored.file, timeout=timeout_s, progress=progress)
 
     _patiently(admin, model.name, load, report)
-    compared = _compared(client, admin, files.read(path))
+    compared = _compared(client, admin, checkpoint)
     if compared.differing:
-        raise BackupError(f"{model.name}: {listed(compared.differing)}", "delete the model and restore again")
+        raise BackupError(listed(compared.differing), "delete the model and restore again")
     nodes = listed(sorted(compared.nodes), ", ")
     report.line(f"{model.name}: version {model.step}, equal digests on nodes {nodes}")
 
@@ -562,10 +587,8 @@ def _restored(client: Client, admin: Admin, folder: Path, manifest: Manifest) ->
     Raises `ClusterNotEmpty` if the cluster has any other model.
     """
     models = {one.name: one for one in manifest.models}
-    versions = {
-        (one.name, one.version if one.stored.file.startswith(RUN_FILE) else one.digest) for one in manifest.published
-    }
-    runs = {one.name for one in manifest.published if one.stored.file.startswith(RUN_FILE)}
+    versions = {(one.name, one.version if is_run_file(one) else one.digest) for one in manifest.published}
+    runs = {one.name for one in manifest.published if is_run_file(one)}
     there, others = set(), []
     for summary in client.models():
         name, model = summary.name, client.describe(summary.name)
@@ -581,7 +604,7 @@ def _restored(client: Client, admin: Admin, folder: Path, manifest: Manifest) ->
             continue
         elif name not in models:
             others.append(name)
-        elif _is(client, admin, model, folder / models[name].stored.file):
+        elif _is(client, admin, model, folder, models[name]):
             there.add(name)
         else:
             others.append(f"{name}, which differs from the backup")
@@ -593,9 +616,9 @@ def _restored(client: Client, admin: Admin, folder: Path, manifest: Manifest) ->
     return there
 
 
-def _is(client: Client, admin: Admin, model: Description, path: Path) -> bool:
+def _is(client: Client, admin: Admin, model: Description, folder: Path, stored: StoredModel) -> bool:
     """Return whether the model is bit-identical to the checkpoint file and has not been trained since."""
-    checkpoint = files.read(path)
+    checkpoint = read_model(folder, stored)
     if not model.open or model.spec != checkpoint.spec or _is_edited(client, model):
         return False
     compared = _compared(client, admin, checkpoint)
@@ -605,7 +628,7 @@ def _is(client: Client, admin: Admin, model: Description, path: Path) -> bool:
 def _restore_run(
     client: Client, admin: Admin, folder: Path, one: StoredVersion, timeout_s: float, report: BackupProgress
 ) -> None:
-    data = np.fromfile(folder / one.stored.file, np.uint8)  # The file has been verified.
+    data = read_version(folder, one)
     step = _patiently(admin, one.name, lambda: write_bytes(Link(client, timeout_s), one.name, data, None), report)
     newer = "" if step == one.version else f", which its storage already had; the backup has step {one.version}"
     report.line(f"{one.name}: step {step} of a run{newer}")
@@ -630,8 +653,10 @@ def _publish(
             if one.version <= newest:
                 report.line(f"{name}: published version {one.version} is already restored")
                 continue
-            contents = NamedTensors(np.fromfile(folder / one.stored.file, np.uint8))
-            made = to.publish(contents, version=one.version, timeout=timeout_s)
+            made = to.publish(NamedTensors(read_version(folder, one)), version=one.version, timeout=timeout_s)
             if made.digest != one.digest:
-                raise BackupError(f"{name}: version {one.version} has a different digest than in the backup")
+                raise BackupError(f"version {one.version} has a different digest than in the backup")
             report.line(f"{name}: published version {one.version}")
+    described = client.describe(name)
+    if [one.digest.hex() for one in described.published] == [one.digest for one in versions]:
+        admin.restore_epochs(described.model, described.generation, [one.epoch for one in versions])

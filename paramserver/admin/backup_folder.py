@@ -6,8 +6,8 @@
     DIR/run-41d7.bin               a version of a run, named after its digest
 
 The manifest appears only when every file that it lists is durable. Until then, `unfinished.json` lists the files
-completed so far, and the next run resumes from it. A backup that passes `read` and `check` is exactly the backup that
-was written. This module does not contact a cluster.
+completed so far, and the next run resumes from it. A backup that passes `read` and `check_file` is exactly the backup
+that was written. This module does not contact a cluster.
 """
 
 from __future__ import annotations
@@ -332,32 +332,18 @@ def _is_failed_rescue(folder: Path) -> bool:
         return False
 
 
-def check(folder: Path, manifest: Manifest, progress: Progress) -> None:
-    """Verify every file. Raises `Damaged` with a list of the files that are missing or corrupt."""
-    problems, before = [], 0
-    for one in manifest.files:
-
-        def tell(done: int, start: int = before) -> None:
-            progress(start + done, manifest.size)
-
-        problems += _problems(folder, one, tell)
-        before += one.size
-    if problems:
-        raise Damaged(f"{str(folder)!r}: {listed(problems)}", "use another backup")
-
-
-def _problems(folder: Path, stored: StoredFile, progress: Callable[[int], None]) -> list[str]:
-    path = folder / stored.file
+def check_file(folder: Path, stored: StoredFile, progress: Callable[[int], None]) -> None:
+    """Raise `Damaged` if the file is missing, or is not the one that was written."""
+    path, hint = folder / stored.file, "use another backup"
     try:
         if (size := path.stat().st_size) != stored.size:
-            return [f"{stored.file} has {size} bytes, not {stored.size}"]
+            raise Damaged(f"{stored.file} has {size} bytes, not {stored.size}", hint)
         if _sha256(path, progress) != stored.sha256:
-            return [f"{stored.file} is corrupt: its SHA-256 differs"]
+            raise Damaged(f"{stored.file} is corrupt: its SHA-256 differs", hint)
     except FileNotFoundError:
-        return [f"{stored.file} is missing"]
+        raise Damaged(f"{stored.file} is missing", hint) from None
     except OSError as error:
-        return [f"{stored.file} could not be read: {error.strerror or error}"]
-    return []
+        raise Damaged(f"{stored.file} could not be read: {error.strerror or error}", hint) from None
 
 
 def _read(path: Path) -> Manifest:

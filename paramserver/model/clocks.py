@@ -51,14 +51,10 @@ def parts_to_keep(saved: Sequence[Clocks]) -> int:
 def of_parts(saved: Sequence[Clocks], parts: int) -> Sequence[Clocks]:
     """Return the clocks of each part when a checkpoint's embedding tables are loaded into `parts` parts.
 
-    A part is the set of table rows that one Raft group stores. If the number of parts is unchanged, each part keeps its
-    saved clocks.
-
-    If the number changes, a new part can contain rows from several saved parts, and a push may have reached only some
-    of those parts. Every new part then gets the highest saved clock of each rank, so that no row receives a push twice.
-    For example, two parts saved with (5, 3) and (4, 3) are loaded as three parts with (5, 3).
+    A part is the set of table rows that one Raft group stores. If the saved parts have different clocks, the number of
+    parts must be unchanged (`half_pushes.py`).
     """
-    return saved if len(saved) == parts else [tuple(map(max, zip(*saved, strict=True)))] * parts
+    return saved if parts_to_keep(saved) else [saved[0] if saved else ()] * parts
 
 
 def updates_of_part(updates: int, saved: Sequence[Clocks], own: Clocks) -> int:

@@ -7,19 +7,22 @@ import os
 import shutil
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock, patch
 
 import pytest
 
-from paramserver.admin import backup, backup_folder
+from paramserver.admin import backup, backup_checks, backup_folder
 from paramserver.admin.backup import Leaderless
 from paramserver.admin.backup_folder import BackupError, Damaged, Manifest, WrongFolder
 from paramserver.admin.requests import ClusterView, GroupView
 from paramserver.cli import entry
 from paramserver.common.conditions import Condition
-from paramserver.errors import FailedPrecondition
+from paramserver.errors import CheckpointError, FailedPrecondition
+from paramserver.wire.records import Record
+from paramserver.worker.checkpoint import files
 
 STORED = Path(__file__).parents[1] / "compat" / "backup-1"
 
@@ -69,6 +72,33 @@ def test_verify_rejects_missing_or_corrupt_backup(
     with patch.dict(os.environ):
         code = entry.run(["backup", "verify", str(backup_dir)])
     assert (code, cause in capsys.readouterr().err) == (expected, True)
+
+
+@pytest.mark.parametrize(
+    ("change", "cause"),
+    [
+        (lambda saved: replace(saved, spec=replace(saved.spec, name="other")), "does not contain the trained model"),
+        (lambda saved: replace(saved, rates=tuple((at, 0.1) for at in range(1025))), "1025 changes of the learning"),
+        (lambda saved: replace(saved, rates=((1, -1.0),)), "invalid metadata"),
+        (lambda saved: replace(saved, records=(Record("tracked", 0, 0, bytes(2 << 20)),)), "exceeds"),
+    ],
+)
+def test_verify_rejects_an_intact_file_that_no_cluster_would_load(backup_dir: Path, change: Any, cause: str) -> None:
+    manifest, path = backup_folder.read(backup_dir), backup_dir / "model-1.npz"
+    size = files.write(path, change(files.read(path)))
+    stored = backup_folder.StoredFile(path.name, size, backup_folder._sha256(path))
+    with pytest.raises(Damaged, match=f"kept: .*{cause}"):
+        backup_checks.check(backup_dir, replace(manifest, models=(replace(manifest.models[0], stored=stored),)), Mock())
+
+
+def test_a_tensor_whose_name_safetensors_reserves_is_not_saved_in_that_format(tmp_path: Path) -> None:
+    saved = files.read(STORED / "model-1.npz")
+    first, *others = saved.spec.tensors
+    saved = replace(saved, spec=replace(saved.spec, tensors=(replace(first, name="__metadata__"), *others)))
+    with pytest.raises(CheckpointError, match="safetensors reserves"):
+        files.write(tmp_path / "m.safetensors", saved)
+    files.write(tmp_path / "m.npz", saved)
+    assert files.read(tmp_path / "m.npz").spec == saved.spec
 
 
 def test_verify_accepts_stored_backup(capsys: pytest.CaptureFixture[str]) -> None:

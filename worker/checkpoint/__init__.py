@@ -4,7 +4,7 @@
 - `files` reads and writes the files. `safetensors_format` handles the safetensors header.
 - `file_arrays` and `file_flat` keep large arrays on disk.
 - `save` reads a model from the cluster, with the help of `blocks` and `shared_state`.
-- `load` sends a checkpoint to the cluster.
+- `load` sends a checkpoint to the cluster, and `half_pushes` adapts it to another number of parts.
 - `change` plans a change of an existing model, and `change_copy` carries it out.
 - `table_import` reads the rows of a table from a file. `table_files` handles Parquet and CSV.
 """

@@ -27,7 +27,8 @@ from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT
 from paramserver.wire.records import POSITION_KEY, TRACKED_KEY, Record
 from paramserver.worker.checkpoint.change import Plan, warn_not_reset
-from paramserver.worker.checkpoint.contents import Checkpoint, initial_scalars
+from paramserver.worker.checkpoint.contents import Checkpoint, check_new_weights, initial_scalars
+from paramserver.worker.checkpoint.half_pushes import applied_rows
 from paramserver.worker.checkpoint.load import Loader
 from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.checkpoint.shared_state import has_shared_state, read_with_shared_state
@@ -38,6 +39,7 @@ from paramserver.worker.device.arrays import array_of
 from paramserver.worker.device.batches import with_host_arrays
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, RankTaken
 from paramserver.worker.push.initial_values import RunInThread
+from paramserver.worker.tables.applied_rows import APPLIED_KEY
 from paramserver.worker.tables.edits import POLL_S, RowEditor
 from paramserver.worker.tables.loading import RowLoader, pages_of
 
@@ -54,6 +56,7 @@ def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
         raise FailedPrecondition(cause, "run the previous script for one more step, and then change the model")
     old, rows = Layout(saved.spec), _scalar_rows(saved)
     _check_batches_are_complete(saved)
+    saved = replace(saved, records=tuple(one for one in saved.records if one.key != APPLIED_KEY))
     # A worker may have died during an asynchronous push. That push counts as complete, so no value gets it twice.
     ticks = tuple(map(max, zip(*(clocks.in_scalars(saved.spec, one) for one in rows), *saved.part_clocks, strict=True)))
     step, tables = sum(ticks) or saved.step, tuple(_table(plan, table, saved) for table in plan.spec.tables)
@@ -94,8 +97,12 @@ def _scalar_rows(saved: Checkpoint) -> list[tuple[float, ...]]:
 def _check_batches_are_complete(saved: Checkpoint) -> None:
     """Reject half a push that has a position, because counting it as complete would lose events (S27 positions)."""
     by_block = [*(clocks.in_scalars(saved.spec, one) for one in _scalar_rows(saved)), *saved.part_clocks]
+    applied = applied_rows(saved)
     for record in saved.records if saved.spec.mode.asynchronous else ():
-        if record.key == POSITION_KEY and {one[record.rank] for one in by_block} == {record.step, record.step + 1}:
+        steps = {one[record.rank] for one in by_block}
+        if record.rank in applied:  # After a load, some rows may be ahead of their part's clock.
+            steps.add(applied[record.rank].step + 1)
+        if record.key == POSITION_KEY and steps == {record.step, record.step + 1}:
             cause = f"model {saved.spec.name!r} has only a part of the last batch of rank {record.rank}"
             raise FailedPrecondition(cause, "run the previous script until that rank has pushed once, and try again")
 
@@ -261,6 +268,7 @@ async def apply_change(
     """
     name, stopped = found.spec.name, await _read(editor, new_saver, found, plan.stored)
     changed = await aside(partial(_rearranged, plan, stopped.saved, initial))
+    await aside(partial(check_new_weights, changed, plan.kept))
     if changed.spec.ranks != found.spec.ranks:  # The new ranks repeat the collective calls that began their epoch.
         await delete_constants(editor.catalogue, name, new_saver().lowest_version, force=True, kinds=[EPOCHS])
     added = {

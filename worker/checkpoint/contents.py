@@ -24,7 +24,7 @@ raises only CheckpointError. File formats are handled in `files.py`.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
@@ -48,13 +48,15 @@ from paramserver.worker.checkpoint.file_arrays import AnyArray, FileArray
 from paramserver.worker.checkpoint.file_flat import AnyFlat, array_of, flat_of, tensors_of
 from paramserver.worker.checkpoint.tables import SavedTable, verified
 from paramserver.worker.errors import CheckpointError
+from paramserver.worker.errors import NonFinite as NonFiniteError
 
 KIND = "paramserver checkpoint"
 VERSION = 8
 OPTIMIZER, SCALARS, STATE, UNFINISHED = "optimizer/", "optimizer/scalars", "state/", "unfinished/"
 STEP_MAX = 2**62
-TEXT_BYTES_MAX = 32 << 20
-"""The size limit of the JSON text. It is enough for 65,536 tensors with names of 200 characters."""
+TEXT_BYTES_MAX = 64 << 20
+"""The size limit of the JSON text. It is enough for the largest spec, with each name escaped once per array."""
+_CHECKED_AT_ONCE = 1 << 20
 
 Arrays: TypeAlias = dict[str, Any]
 """NumPy arrays, and a `FileArray` for each array of a table or of a large checkpoint."""
@@ -234,9 +236,9 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
         raise CheckpointError("invalid blocks of an unfinished step", "the file is corrupt")
     places = _places(layout, updated)
     expected |= {name: ((place.stop - place.start,), FLOAT) for name, place in places.items()}
-    arrays, finite = dict(arrays), spec.non_finite is not NonFinite.ALLOW
+    arrays = dict(arrays)
     last = max(map(sum, part_clocks), default=step)
-    tables = tuple(verified(table, last, updates, arrays, digests, finite=finite) for table, updates in table_updates)
+    tables = tuple(verified(table, last, updates, arrays, digests) for table, updates in table_updates)
     _check_arrays(arrays, expected, digests)
     unfinished = None
     if updated:
@@ -244,17 +246,13 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
         unfinished = PartialStep(updated, flat_of(layout.elements, pieces))
     starts = {tensor.name: layout.tensor_slice(at).start for at, tensor in enumerate(spec.tensors)}
     parts = [flat_of(layout.elements, [(start, arrays[name]) for name, start in starts.items()])]
-    buffers = [tensor.name for tensor in spec.tensors if tensor.buffer]
     for name in names:
         pieces = [(starts[t.name], arrays[f"{OPTIMIZER}{name}/{t.name}"]) for t in trained]
         parts.append(flat_of(layout.elements, pieces))
     if powers.size:
         powers = np.array(arrays[SCALARS], np.float64)
-    if finite:
-        # Buffers need not be finite. The weights of an unfinished step are not checked here either, because the servers
-        # check them block by block.
-        exempt = {*buffers, *places}
-        _check_finite(arrays, {name: form for name, form in expected.items() if name not in exempt})
+    if not np.isfinite(powers).all():
+        raise CheckpointError(f"array {SCALARS!r} is not finite", "the file is corrupt")
     records = tuple(Record(*owner[:3], arrays[f"{STATE}{at}"].tobytes()) for at, owner in enumerate(owners))
     return Checkpoint(
         spec=spec,
@@ -292,17 +290,46 @@ def _check_arrays(
             )
 
 
-def _check_finite(arrays: Mapping[str, AnyArray], names: Mapping[str, object]) -> None:
-    for name in names:
-        array, start = arrays[name], 0
-        for rows in array.slices() if isinstance(array, FileArray) else [array]:
-            if not (finite := np.isfinite(values := rows.reshape(-1))).all():
-                place = int(np.argmin(finite))
-                raise CheckpointError(
-                    f"array {name!r} element {start + place} is {values[place]}, which the model does not allow",
-                    "only a model with non_finite=ALLOW accepts such values",
-                )
-            start += values.size
+def overflow_warning(checkpoint: Checkpoint) -> str:
+    """Name the weights and optimizer state of a file that are not finite. Return "" if the model allows all values."""
+    if checkpoint.spec.non_finite is NonFinite.ALLOW:
+        return ""
+    flats = [checkpoint.weights, *checkpoint.slots]
+    if checkpoint.unfinished is not None:
+        flats.append(checkpoint.unfinished.weights)
+    places = [f"tensor {name!r}" for name in _not_finite(checkpoint.spec, flats)]
+    for table in (one for stored in checkpoint.tables for one in stored.with_members):
+        if table.overflowed_key is not None:
+            places.append(f"table {table.spec.name!r} (such as key {table.overflowed_key})")
+    if not places:
+        return ""
+    return (
+        f"model {checkpoint.spec.name!r} has overflowed: weights or optimizer state are not finite in "
+        f'{listed(places, ", ")}; they are loaded as they are, see "Weights are not finite" in the runbook'
+    )
+
+
+def check_new_weights(checkpoint: Checkpoint, kept: Collection[str] = ()) -> None:
+    """Reject weights from a script that are not finite. The servers cannot tell them from saved ones (S26)."""
+    if checkpoint.spec.non_finite is NonFinite.ALLOW:
+        return
+    for name in _not_finite(checkpoint.spec, [checkpoint.weights]):
+        if name not in kept:
+            cause = f"the new values of tensor {name!r} are not finite"
+            raise NonFiniteError(cause, "nothing was changed", tensor=name)
+
+
+def _not_finite(spec: ModelSpec, flats: Collection[AnyFlat]) -> list[str]:
+    """Return the trained tensors that have NaN or infinity in any of these flat arrays."""
+    layout = Layout(spec)
+
+    def is_finite(place: slice) -> bool:
+        starts = range(place.start, place.stop, _CHECKED_AT_ONCE)
+        pieces = (flat[start : min(start + _CHECKED_AT_ONCE, place.stop)] for flat in flats for start in starts)
+        return all(np.isfinite(piece).all() for piece in pieces)
+
+    trained = {one.name: layout.tensor_slice(at) for at, one in enumerate(spec.tensors) if not one.buffer}
+    return [name for name, place in trained.items() if not is_finite(place)]
 
 
 def _digest(values: AnyArray) -> str:

@@ -86,6 +86,8 @@ def write(path: Path, *fragments: Checkpoint, weights_only: bool = False) -> int
         weights |= table.named(table.columns)
         digests |= table.named(table.digests)
     arrays, text = (weights, None) if weights_only else packed_all(fragments)
+    if _kind(path) == SAFETENSORS and "__metadata__" in arrays:
+        raise CheckpointError("safetensors reserves the name of the tensor '__metadata__'", f"save the model as {NPZ}")
     try:
         with replacing(path) as temporary:
             if _kind(path) == SAFETENSORS and (digests or any(isinstance(one, FileArray) for one in arrays.values())):

@@ -25,6 +25,7 @@ from paramserver.wire.frames import NEXT_WEIGHTS_PART
 from paramserver.wire.records import Record
 from paramserver.worker.checkpoint import shared_state
 from paramserver.worker.checkpoint.contents import Checkpoint, PartialStep
+from paramserver.worker.checkpoint.half_pushes import fitted
 from paramserver.worker.checkpoint.tables import SavedTable
 from paramserver.worker.cluster.catalogue import Catalogue, Description, LoadGrant
 from paramserver.worker.cluster.discovery import Cluster
@@ -98,6 +99,7 @@ class Loader:
         """
         spec, parts = replace(checkpoint.spec, name=name), clocks.parts_to_keep(checkpoint.part_clocks)
         grant = await self._catalogue.load(spec, checkpoint.step, checkpoint.rates, changes, parts)
+        checkpoint = fitted(checkpoint, grant.model.spec.tables, grant.model.parts)
         filling = self._send_and_open(grant, checkpoint, Layout(spec), progress, open_ or self._catalogue.open)
         return await self._under_lease(grant, filling)
 

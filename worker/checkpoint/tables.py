@@ -74,6 +74,10 @@ class SavedTable:
     """For a shared table, the rows of each member under its own keys. `columns` then has only the admission counts."""
     last_step: int | None = None
     """If set, `pages` reports this as the last update of every row."""
+    last_step_max: int | None = None
+    """If set, `pages` reports no later update of a row."""
+    overflowed_key: int | None = None
+    """In a table that was read from a file, a key whose weights or optimizer state are not finite."""
     trained_with: RowOptimizer | None = None
     """If set, `pages` converts the rows from these hyperparameters to those of the stored table's spec."""
 
@@ -106,6 +110,8 @@ class SavedTable:
                     values = retuned(one.trained_with, self.spec.optimizer, values)
                 if self.last_step is not None:
                     read[LAST_STEP][:] = self.last_step
+                if self.last_step_max is not None:
+                    read[LAST_STEP] = read[LAST_STEP].clip(max=self.last_step_max)
                 order: Any = hashes.argsort() if sort else slice(None)
                 yield Page(hashes[order], read[LAST_STEP][order], values[order], updates=self.updates)
         size = PAGE_BYTES // COUNTERS_PER_BLOCK
@@ -209,7 +215,6 @@ def verified(
     arrays: dict[str, Any],
     digests: Mapping[str, Any],
     *,
-    finite: bool,
     number: int | None = None,
 ) -> SavedTable:
     """Remove a table's arrays from `arrays`, validate them, and return the table. `number` is that of a member."""
@@ -234,7 +239,7 @@ def verified(
         own = enumerate(spec.separate)
         return replace(
             table,
-            members=tuple(verified(one, step, updates, arrays, digests, finite=finite, number=at) for at, one in own),
+            members=tuple(verified(one, step, updates, arrays, digests, number=at) for at, one in own),
         )
     last = -1
     for page in (page for page in table.pages(sort=False) if len(page.hashes)):
@@ -243,9 +248,8 @@ def verified(
             raise CheckpointError(f"the keys of table {spec.name!r} are repeated or out of order", _CORRUPT)
         if not 0 <= page.steps.min() <= page.steps.max() <= step:
             raise CheckpointError(f"a row of table {spec.name!r} has an invalid step", _CORRUPT)
-        if finite and not np.isfinite(page.values).all():
+        if table.overflowed_key is None and not np.isfinite(page.values).all():
             key = unhashed(page.hashes)[np.isfinite(page.values).all(axis=1).argmin()]
-            hint = "only a model with non_finite=ALLOW accepts such values"
-            raise CheckpointError(f"table {spec.name!r}: the row of key {key} is not finite", hint)
+            table = replace(table, overflowed_key=int(key))
         last = int(hashes[-1])
     return table

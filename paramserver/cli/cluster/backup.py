@@ -11,19 +11,20 @@ import json
 import sys
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, TextIO
+from typing import TYPE_CHECKING, NoReturn, TextIO
 
 from paramserver.cli import codes, flags
 from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, LOOKING, SERVERS, Verb, admin_of, command_error
 from paramserver.cli.codes import CommandError
-from paramserver.cli.connecting import connected
+from paramserver.cli.connecting import connected, told
 from paramserver.cli.flags import Flag
 from paramserver.cli.models.models import progress_bar
 from paramserver.cli.text import SENTENCE_MAX, escape, listing
 
 if TYPE_CHECKING:
+    from paramserver.admin.backup import Restored
     from paramserver.admin.backup_folder import Manifest
 
 NEW = Flag("DIR", "a new or empty directory, or one with an interrupted backup", flags.path,
@@ -96,6 +97,7 @@ def _create(values: flags.Values) -> int:
     with _told(), backup_folder.open_new(Path(values["DIR"])) as to:
         with connected(values, ASK_TIMEOUT_S) as client:
             made = backup.create(client, admin_of(values), to, timeout_s=values["timeout"], report=report)
+    _check(values, made, report)
     _end(values, made, f"the backup in {escape(values['DIR'])} is {'partial' if to.omitted else 'complete'}")
     if to.failed:
         raise CommandError(f"the backup can be restored, but lacks {', '.join(to.omitted)}", "see the lines above")
@@ -123,6 +125,7 @@ def _rescue(values: flags.Values) -> int:
             made = Rescue(paths, to, report.line, mixed=values["mixed_steps"]).write()
         except CheckpointError as error:
             raise CommandError(error.cause, "fix the cause, and run the command again") from None
+    _check(values, made, report)
     report.line("Steps, models and token changes that reached only other servers are missing.")
     report.line("Entries beyond a known commit index are included, although they may not have been acknowledged.")
     _end(values, made, f"the backup in {escape(values['DIR'])} is {'partial' if to.omitted else 'finished'}")
@@ -132,7 +135,8 @@ def _rescue(values: flags.Values) -> int:
 
 
 def _verify(values: flags.Values) -> int:
-    made = _checked(values, ProgressLines(sys.stderr))
+    made = _manifest(values)
+    _check(values, made, ProgressLines(sys.stderr if values["json"] else sys.stdout))
     if not values["json"]:
         rows = [
             (escape(one.name), "model", str(one.step), str(one.stored.size), one.stored.file) for one in made.models
@@ -147,15 +151,21 @@ def _verify(values: flags.Values) -> int:
     return codes.OK
 
 
-def _checked(values: flags.Values, report: ProgressLines) -> Manifest:
+def _manifest(values: flags.Values) -> Manifest:
     from paramserver.admin import backup_folder
 
-    folder = Path(values["DIR"])
     with _told():
-        made = backup_folder.read(folder)
-        with report.progress("checking") as progress:
-            backup_folder.check(folder, made, progress)
-    return made
+        return backup_folder.read(Path(values["DIR"]))
+
+
+def _check(values: flags.Values, made: Manifest, report: ProgressLines) -> None:
+    """Raise `CommandError` unless every file can be restored, and print warnings about their contents."""
+    from paramserver.admin import backup_checks
+
+    with _told(), ProgressLines(sys.stderr).progress("checking") as progress:
+        warnings = backup_checks.check(Path(values["DIR"]), made, progress)
+    for warning in warnings:
+        report.line(f"WARNING: {warning}")
 
 
 def _warn_of_defects(made: Manifest, report: ProgressLines) -> None:
@@ -171,18 +181,18 @@ def _restore(values: flags.Values) -> int:
     from paramserver.admin import backup
 
     report = ProgressLines(sys.stderr if values["json"] else sys.stdout)
-    made = _checked(values, ProgressLines(sys.stderr))
+    made = _manifest(values)
     with _told():
         admin = admin_of(values)
         was_closed = admin.is_closed()
         with connected(values, ASK_TIMEOUT_S) as client:
-            behind = backup.restore(
-                client, admin, Path(values["DIR"]), made, timeout_s=values["timeout"], report=report
-            )
-    if behind:
-        nodes = ", ".join(map(str, behind))
+            done = backup.restore(client, admin, Path(values["DIR"]), made, timeout_s=values["timeout"], report=report)
+    if done.behind:
+        nodes = ", ".join(map(str, done.behind))
         print(f"! nodes {nodes} do not have the tokens yet; they get them when they reconnect", file=sys.stderr)
     _warn_of_defects(made, report)
+    if done.failed:
+        _end_with_failures(values, made, done, was_closed=was_closed)
     stays_closed = was_closed and bool(made.omitted)
     _end(values, made, "restored, and opened the cluster" if was_closed and not stays_closed else "restored")
     if stays_closed:
@@ -191,6 +201,25 @@ def _restore(values: flags.Values) -> int:
             "load what you have elsewhere with paramserver model load, then run paramserver cluster open",
         )
     return codes.OK
+
+
+def _end_with_failures(values: flags.Values, made: Manifest, done: Restored, *, was_closed: bool) -> NoReturn:
+    """Summarize what was restored, and exit with the code of the first failure."""
+    rest = replace(
+        made,
+        models=tuple(one for one in made.models if one.name not in done.failed),
+        published=tuple(one for one in made.published if one.name not in done.failed),
+    )
+    _end(values, rest, "partly restored", not_restored=list(done.failed))
+    try:
+        with _told(), told():
+            raise next(iter(done.failed.values()))
+    except CommandError as first:
+        cause = f"could not restore {escape(', '.join(done.failed), SENTENCE_MAX)}"
+        hint = "fix the causes above and run the command again, or load these from elsewhere"
+        if was_closed:
+            cause, hint = f"{cause}, so the cluster stays closed", f"{hint} and run paramserver cluster open"
+        raise CommandError(cause, hint, code=first.code) from None
 
 
 def _open(values: flags.Values) -> int:
@@ -203,10 +232,10 @@ def _open(values: flags.Values) -> int:
     return codes.OK
 
 
-def _end(values: flags.Values, made: Manifest, text: str) -> None:
+def _end(values: flags.Values, made: Manifest, text: str, **more: object) -> None:
     if values["json"]:
         shown = asdict(made) | {"tokens": len(made.tokens), "bytes": made.size}
-        print(json.dumps(shown))
+        print(json.dumps(shown | more))
         return
     names = len({one.name for one in made.published})
     print(
@@ -231,15 +260,16 @@ RESCUE = Verb(
     _rescue,
 )
 VERIFY = Verb(
-    "Verify the checksums of a backup and list its contents. No cluster is needed.",
+    "Check that a backup is intact and can be restored, and list its contents. No cluster is needed.",
     "example:\n  paramserver backup verify /backups/monday\n",
     (FOLDER, JSON),
     "backup verify",
     _verify,
 )
 RESTORE = Verb(
-    "Restore a backup into a new cluster of any size, and open that cluster if it is closed and the backup lacks no "
-    "model. Run the same command again to resume after an interruption.",
+    "Restore a backup into a new cluster of any size, and open that cluster if it is closed and no model is "
+    "missing. A model that cannot be restored does not stop the others. Run the same command again to resume "
+    "after an interruption.",
     "example:\n  paramserver backup restore /backups/monday --servers new-1:7101\n",
     (FOLDER, SERVERS, TIMEOUT, JSON),
     "backup restore",

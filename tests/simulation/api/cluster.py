@@ -28,14 +28,16 @@ PATIENT_S = 300
 class SimulatedCluster:
     """Code that waits for the cluster must be called through `run`. The directory's conftest does so for each test."""
 
-    def __init__(self):
+    def __init__(self, nodes=1, groups=3):
         runtime = NodeConfig(heartbeat_ms=HEARTBEAT_MS, election_timeout_ms=ELECTION_TIMEOUT_MS).runtime_options()
         options, profile = SimulationOptions(runtime=runtime), Profile(delay_us=(100, MS), sync_us=(100, MS))
-        case = Case(seed=0, nodes=1, groups=3, replicas=1, profile=profile, plan=(), options=options)
-        self._world = World(case, founders=1)
-        self._fleet = Fleet(self._world, [Place()])
-        machine = self._world.nodes[1]
-        machine.config, machine.memory = replace(machine.config, lease_ms=NodeConfig().lease_ms), MEMORY_BYTES
+        case = Case(
+            seed=0, nodes=nodes, groups=groups, replicas=min(3, nodes), profile=profile, plan=(), options=options
+        )
+        self._world = World(case, founders=nodes)
+        self._fleet = Fleet(self._world, [Place()] * nodes)
+        for machine in self._world.nodes.values():
+            machine.config, machine.memory = replace(machine.config, lease_ms=NodeConfig().lease_ms), MEMORY_BYTES
         self._programs, self._clients, self._numbers = [], [], itertools.count(1)
         JITTER.seed(0)
 
@@ -78,6 +80,10 @@ class SimulatedCluster:
 
     def admin(self):
         return SimulatedAdmin(self.connect(), self._world.hosts())
+
+    @property
+    def machines(self):
+        return list(self._world.nodes.values())
 
 
 class Outcome:

@@ -18,7 +18,7 @@ from paramserver.model.spec import ModelSpec, NonFinite, Reduction, TensorSpec
 from paramserver.numerics.optimizers import OPTIMIZERS, OptimizerSpec, adam
 from paramserver.numerics.types import Codec
 from paramserver.worker.checkpoint import files
-from paramserver.worker.checkpoint.contents import Checkpoint, packed, unpacked
+from paramserver.worker.checkpoint.contents import Checkpoint, overflow_warning, packed, unpacked
 from paramserver.worker.checkpoint.files import check_path, read, write
 from paramserver.worker.checkpoint.save import needed_rates
 from paramserver.worker.errors import CheckpointError, InvalidArgument
@@ -162,13 +162,13 @@ def test_missing_extra_or_mismatched_arrays_are_rejected(
         unpacked(arrays, text)
 
 
-def test_nan_in_a_checkpoint_is_rejected_unless_the_model_allows_it() -> None:
+def test_nan_in_a_checkpoint_is_kept_and_named_unless_the_model_allows_it() -> None:
     kept = sample_checkpoint()
+    assert not overflow_warning(kept)
     kept.slots[1][2001] = np.nan
-    with pytest.raises(CheckpointError, match="optimizer/second_moment/ключ é' element 0 is nan"):
-        unpacked(*packed(kept))
-    allowing = replace(kept, spec=replace(kept.spec, non_finite=NonFinite.ALLOW))
-    assert same(unpacked(*packed(allowing)), allowing)
+    assert same(read := unpacked(*packed(kept)), kept)
+    assert "not finite in tensor 'ключ é';" in overflow_warning(read)
+    assert not overflow_warning(replace(read, spec=replace(kept.spec, non_finite=NonFinite.ALLOW)))
 
 
 @pytest.mark.parametrize("suffix", SUFFIXES)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import itertools
+import logging
 import os
 import tempfile
 from collections.abc import Callable, Coroutine, Mapping
@@ -24,7 +25,7 @@ from paramserver.worker.api.arguments import check_version
 from paramserver.worker.api.model.creation import ModelCreator
 from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.change_copy import divide
-from paramserver.worker.checkpoint.contents import Checkpoint
+from paramserver.worker.checkpoint.contents import Checkpoint, check_new_weights, overflow_warning
 from paramserver.worker.checkpoint.fragments import name_of
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S, Loaded, Loader
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved, Saver
@@ -385,6 +386,7 @@ class ModelAdmin:
 
     def _start_replace(self, checkpoint: Checkpoint, timeout: float | None) -> Future[Description]:
         """Load an in-memory checkpoint, replacing the model of the same name."""
+        check_new_weights(checkpoint)
         loader = Loader(network=self._network, cluster=self._cluster, routes=self._routes, catalogue=self._catalogue)
         name = checkpoint.spec.name
         work = loader.run(checkpoint, name, lambda _done, _total: None)
@@ -497,4 +499,6 @@ def _read(path: Path) -> tuple[list[Checkpoint], int]:
             f"{str(path)!r} was saved from the published name {checkpoint.spec.name!r} and contains no weights",
             "to save published weights, use paramserver weights mirror or paramserver backup create",
         )
+    for warning in filter(None, map(overflow_warning, fragments)):
+        logging.getLogger("paramserver").warning("%s", warning)
     return fragments, path.stat().st_size

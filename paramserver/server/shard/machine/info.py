@@ -6,6 +6,7 @@ from dataclasses import field
 
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.model import clocks
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, NonFinite, Reduction
 from paramserver.numerics.codecs import Codec
@@ -88,6 +89,11 @@ class ShardInfo:
 
     def must_be_finite(self, block: int) -> bool:
         return self.create.spec.non_finite is not NonFinite.ALLOW and not self.layout.holds_buffers(block)
+
+    def may_have_overflowed(self, part: int, scalars: tuple[float, ...]) -> bool:
+        """Return whether this part of a block's initial values is a checkpoint's result of training."""
+        loaded = self.create.loaded
+        return loaded is not None and bool(loaded.step or part or any(clocks.in_scalars(self.create.spec, scalars)))
 
     @property
     def divisor(self) -> int:

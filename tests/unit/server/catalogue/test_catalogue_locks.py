@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.admin.backup import lock_token_floor
+from paramserver.admin.backup_checks import lock_token_floor
 from paramserver.admin.backup_folder import BackupError, Manifest
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.runtime.interface import Refused
