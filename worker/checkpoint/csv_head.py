@@ -1,21 +1,24 @@
 """Finds where the table begins in a CSV file, after any `sep=` line, comments and title, and finds its separator.
 
 A line is skipped only if it cannot be a row or the header. If in doubt, nothing is skipped, and the reader reports the
-line that does not fit.
+line that does not fit. The same holds for comments at the end.
 """
 
 from __future__ import annotations
 
 import csv
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 
 KEY_NAME = re.compile(r"(?i:(^|[^a-z])(keys?|ids?|index|indexes|indices))$|[a-z](Key|Id|ID)s?$")
+KEY = re.compile(r"([+-]?\d{1,20})([.,]0)?")
+"""A key in a file. pandas writes integers as floats once a column has had a gap."""
 LINES_MAX = 100
 """The table must begin within this many lines that are not empty."""
 _SEP = re.compile(r'"?sep=(.)"?[\t;|, ]*', re.IGNORECASE)
 _VALUE = re.compile(r"[(\[]|[+−-]?[.,]?\d[\d.,eE+−-]*$")
+_SPREADSHEET_ERROR = re.compile(r"#(N/A|[A-Z/0]+[!?]|#{3,})")
 
 
 def table_head(text: Iterator[str]) -> tuple[list[str], str]:
@@ -30,7 +33,28 @@ def table_head(text: Iterator[str]) -> tuple[list[str], str]:
     return lines, declared[1] if declared else _separator(lines)
 
 
+def without_footer(lines: Iterable[str], separator: str, width: int) -> Iterator[str]:
+    """Yield the lines, except for the comments after the last row. A row has `width` cells."""
+    held: list[str] = []
+    for line in lines:
+        held.append(line)
+        if line.strip(f"{separator} \t\r\n") and not _is_comment(line, separator, width):
+            yield from held
+            held.clear()
+
+
+def _is_comment(line: str, separator: str, width: int) -> bool:
+    """A row may also begin with `#`, if its first cell is text or a spreadsheet's error."""
+    if not line.lstrip('" \t').startswith("#"):
+        return False
+    first, *others = next(_cells([line], separator))
+    is_row = len(others) + 1 >= width and any(map(_VALUE.match, others)) and not (separator == " " and first == "#")
+    return not is_row and not _SPREADSHEET_ERROR.fullmatch(first)
+
+
 def _separator(lines: Sequence[str]) -> str:
+    if lines and not lines[0].startswith("#"):
+        lines = [line for line in lines if not line.startswith("#")]
     return next((one for one in "\t;|, " if all(one in line.strip(" ") for line in lines[:2])), ",")
 
 
@@ -42,14 +66,20 @@ def _begins_table(above: Sequence[str], rows: Sequence[list[str]], separator: st
     """Return whether `rows` are the table's first two, and all lines `above` them may be skipped."""
     first, last = rows[0], rows[-1]
     has_header = not _VALUE.match(first[0])
-    if len(first) != len(last) or not any(map(_VALUE.match, last)):
+    if _differ_in_width(first, last) or not any(map(_VALUE.match, last)):
         return False
     named = any(map(KEY_NAME.search, first))
     if has_header and not named and (first[0].startswith("#") or (_has_one_cell(first) and len(first) > 1)):
         return first[0].startswith("#") and sum(map(bool, first)) > 1 and not _is_prose(first, separator)
-    if above and not has_header and not first[0].lstrip("+-").isdigit():
+    if above and not has_header and not KEY.fullmatch(first[0]):
         return False  # Without a header, the first column must hold the keys.
     return all(_is_preamble(line, separator, len(first), named=named, has_header=has_header) for line in above)
+
+
+def _differ_in_width(one: Sequence[str], other: Sequence[str]) -> bool:
+    """One of the lines may end with a separator."""
+    short, long = sorted((one, other), key=len)
+    return list(long[len(short) :]) not in ([], [""])
 
 
 def _has_one_cell(cells: Sequence[str]) -> bool:

@@ -31,13 +31,14 @@ from paramserver.numerics.tables.keys import Keys
 from paramserver.numerics.tables.pages import PAGE_BYTES
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.worker.checkpoint.csv_head import KEY_NAME, table_head
+from paramserver.worker.checkpoint.csv_head import KEY, KEY_NAME, table_head, without_footer
 from paramserver.worker.checkpoint.table_parts import committed_parts
 from paramserver.worker.errors import CheckpointError, InvalidArgument
 
 _INDEX = re.compile(r"|Unnamed: \d+(\.\d+)?|__index_level_\d+__|__null_dask_index__")
 """The names that pandas and Dask give to an index without a name."""
-_INTEGER = re.compile(r"[+-]?\d+")
+_FIRST = "first"
+"""The name of the first column in a CSV file without a header. The others have their numbers."""
 _LOST = "<lost>"
 """The cells of an index whose stored range does not describe the file's rows."""
 _WHOLE = re.compile(rf"([+-]?\d+([.,]0+|([.,]\d+)?[eE]\+\d+)?|{_LOST})$")
@@ -90,7 +91,9 @@ def read(
     for names, columns in reader(path, max(1, PAGE_BYTES // (16 + 4 * spec.dim))):
         if not first:
             first, (key, others) = names, _layout(spec, names, columns, key_column, keys_only=keys_only)
-            level = logging.INFO if names[key] in (key_column, "key") else logging.WARNING
+            if reader is _csv and key_column is None and _may_be_a_row(names, key):
+                raise CheckpointError(f"the first line may be a header, or the row of key {names[key]}", _LAYOUT)
+            level = logging.WARNING if key_column is None and _is_doubtful(names, key, columns[key]) else logging.INFO
             logging.getLogger("paramserver").log(level, "%s: the keys are in column %s", path, _shown([names[key]]))
         keys = _keys(names[key], columns[key])
         values = [_values(names[at], columns[at], keys) for at in others or ()]
@@ -99,6 +102,20 @@ def read(
             found = f"{rows.shape[1]} in the numeric columns {listed((repr(names[at]) for at in others), ', ')}"
             raise CheckpointError(f"expected {spec.dim} values for each key in {names[key]!r}, found {found}", _LAYOUT)
         yield keys, rows
+
+
+def _may_be_a_row(names: Sequence[str], key: int) -> bool:
+    """Return whether a header has a key in place of that column's name. pandas numbers columns that have no names."""
+    is_numbered = names[0] == _FIRST or _counts_rows(names[1:])
+    return not is_numbered and bool(KEY.fullmatch(names[key]))
+
+
+def _is_doubtful(names: Sequence[str], key: int, keys: Any) -> bool:
+    """Return whether the keys may be mere row numbers, or the header may be a row with an invalid key."""
+    if _INDEX.fullmatch(names[key]) and _counts_rows(keys):
+        return True
+    has_values = any(_LIST.match(name) or (_NUMBER.match(name) and not name.isdigit()) for name in names)
+    return has_values and not KEY_NAME.search(names[key])
 
 
 def _directory(path: Path, size: int, *, within: bool = False) -> Iterator[Batch]:
@@ -161,23 +178,40 @@ def _csv(path: Path, size: int) -> Iterator[Batch]:
             file.seek(start)
             text = io.TextIOWrapper(file, encoding, newline="")
             head, separator = table_head(text)
-            parsed = csv.reader(chain(head, text), delimiter=separator, skipinitialspace=True, strict=True)
-            rows: Iterator[list[str]] = (
-                cells for cells in ([cell.strip() for cell in row] for row in parsed) if any(cells)
-            )
-            if not (names := next(rows, [])):
+            if not (first := next(_rows(head, separator), [])):
                 raise CheckpointError("the file is empty", _LAYOUT)
+            rows = _rows(chain(head[:1], without_footer(chain(head[1:], text), separator, _filled(first))), separator)
+            leading = list(islice(rows, size + 1))
+            # A separator at the end of a line adds a cell that belongs to no column.
+            names = first[: max(map(_filled, leading))]
             if names == [str(at) for at in range(len(names))]:
                 raise CheckpointError(f"the first line, {head[0].strip()[:40]!r}, may be a header or a row", _LAYOUT)
-            if _INTEGER.fullmatch(names[0]):
-                rows, names = chain([names], rows), ["first", *map(str, range(1, len(names)))]
+            if _NUMBER.match(names[0]) or names[0].startswith("["):
+                rows, names = chain(leading, rows), [_FIRST, *map(str, range(1, len(names)))]
+            else:
+                rows = chain(leading[1:], rows)
             while batch := list(islice(rows, size)):
-                if odd := next((row for row in batch if len(row) != len(names)), None):
+                if odd := next((row for row in batch if not _filled(row) <= len(names) <= len(row)), None):
                     cause = f"the line {separator.join(odd)[:40]!r} has {len(odd)} fields, but the first line"
                     raise CheckpointError(f"{cause}, {head[0].strip()[:40]!r}, has {len(names)}", _LAYOUT)
-                yield names, [np.array(cells, object) for cells in zip(*batch, strict=True)]
+                columns = islice(zip(*batch, strict=False), len(names))
+                yield names, [np.array(cells, object) for cells in columns]
     except (UnicodeError, csv.Error, EOFError, lzma.LZMAError) as error:
         raise CheckpointError(f"neither Parquet nor CSV in UTF-8: {error}", "save it in one of these formats") from None
+
+
+def _rows(lines: Iterable[str], separator: str) -> Iterator[list[str]]:
+    """Yield the cells of each line that is not empty."""
+    parsed = csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=True)
+    return (cells for cells in ([cell.strip() for cell in row] for row in parsed) if any(cells))
+
+
+def _filled(cells: Sequence[str]) -> int:
+    """Return the number of cells up to the last one that is not empty."""
+    count = len(cells)
+    while count and not cells[count - 1]:
+        count -= 1
+    return count
 
 
 def _layout(
@@ -195,7 +229,7 @@ def _layout(
     values, certain = _value_columns(spec.dim, names, columns, [at for at in named if at not in found + like_keys])
     if not found:
         certain |= bool(like_keys) and len(values) == spec.dim and not keys_only  # The rows need all other numbers.
-        certain &= not (keys_only and names[0] == "first")  # Without a header, the numbered names prove nothing.
+        certain &= not (keys_only and names[0] == _FIRST)  # Without a header, the numbered names prove nothing.
         rest = [at for at in every if not (certain and at in values)]
         found = [at for at in rest if at in like_keys or at not in named or _mostly(_WHOLE, columns[at])]
         # pandas adds row numbers to most files. In the result of `value_counts()`, they can be ids.
@@ -261,8 +295,8 @@ def _keys(name: str, cells: Any) -> Keys:
         raise CheckpointError(cause, "call reset_index() before you write chunks or filter the table")
     keys, exact = [], 2**53 if cells.dtype.kind != "f" else 2 ** (np.finfo(cells.dtype).nmant + 1)
     for text in map(str, cells.tolist()):
-        # pandas writes integers as floats once a column has had a gap. A large float has lost its last digits.
-        found = re.fullmatch(r"([+-]?\d{1,20})([.,]0)?", text)
+        found = KEY.fullmatch(text)
+        # A large float has lost its last digits.
         if not found or not -(2**63) <= int(found[1]) < 2**64 or (found[2] and abs(int(found[1])) >= exact):
             hint = "store the keys as integers, and hash strings first"
             raise CheckpointError(f"column {name!r}: {text[:40]!r} is not an exact 64-bit integer", hint)

@@ -128,6 +128,7 @@ def test_row_numbers_replace_neither_text_ids_nor_lost_ones(tmp_path):
 
 
 def test_a_partitioned_directory_of_spark_vectors_is_read(tmp_path, caplog):
+    caplog.set_level("INFO", "paramserver")
     dense = {"type": 1, "size": None, "indices": None, "values": ROWS[0].tolist()}
     sparse = {"type": 0, "size": DIM, "indices": [1], "values": [0.5]}
     table = pa.table({"id": [4, 6, 8], "features": [dense, sparse, sparse | {"indices": [], "values": []}]})

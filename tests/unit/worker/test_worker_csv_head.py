@@ -1,4 +1,4 @@
-"""A table's CSV file may begin with a title, comments or a `sep=` line."""
+"""A table's CSV file may begin with a title, comments or a `sep=` line, and end with comments."""
 
 from dataclasses import replace
 
@@ -54,6 +54,56 @@ def test_lines_above_the_table_are_skipped(tmp_path, text):
 def test_broken_row_is_never_taken_for_a_title(tmp_path, text):
     with pytest.raises(CheckpointError):
         rows_in(tmp_path, text)
+
+
+@pytest.mark.parametrize("title", ["", "Item vectors\n"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        ROWS,
+        "7.0,0.5,1.5\n9.0,2.5,3.5\n",
+        "7,0;0,5;1,5\n9,0;2,5;3,5\n",
+        '"+7.0","[0.5, 1.5]"\n9,"[2.5, 3.5]"\n',
+        ROWS.replace("\n", ",\n"),
+        TABLE.replace("\n", ",\n"),
+        "key,e0,e1\n" + ROWS.replace("\n", ",\n"),
+        "id;e0;e1;\n" + ROWS.replace(",", ";"),
+        ROWS.replace(",", " ").replace("\n", " \n"),
+        ROWS + "# end\n",
+        TABLE + '\n# 2 rows, "exported\n#done,,\n\n',
+        TABLE.replace(",", " ") + "# 2 rows\n",
+    ],
+)
+def test_a_correct_file_is_read_completely_and_without_a_warning(tmp_path, caplog, title, text):
+    if title and " " in text.partition("\n")[0].replace(", ", ""):
+        title = f"# {title}"  # With spaces as separators, a title would be a row.
+    assert (rows_in(tmp_path, title + text), caplog.text) == ({7: [0.5, 1.5], 9: [2.5, 3.5]}, "")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "7.5,0.5,1.5\n" + ROWS,
+        "7e0,0.5,1.5\n" + ROWS,
+        "0.5,1.5,5\n0.5,1.5,7\n2.5,3.5,9\n",
+        ",5,0.5,1.5\n0,7,0.5,1.5\n1,9,2.5,3.5\n",
+        "5,0.5,\n" + ROWS,
+        ROWS + "5,0.5,1.5,2.5\n",
+        ROWS + "#N/A,0.5,1.5\n",
+        ROWS + "#N/A,#N/A,#N/A\n",
+    ],
+)
+def test_a_first_or_last_line_that_may_be_a_row_is_never_dropped(tmp_path, text):
+    with pytest.raises(CheckpointError):
+        rows_in(tmp_path, text)
+
+
+def test_only_doubtful_keys_get_a_warning(tmp_path, caplog):
+    assert (list(rows_in(tmp_path, ",0,1\n" + ROWS)), caplog.text) == ([7, 9], "")
+    rows_in(tmp_path, ",0,1\n0,0.5,1.5\n1,2.5,3.5\n")
+    assert "the keys are in column '' (the index)" in caplog.text
+    rows_in(tmp_path, "n/a,0.5,1.5\n" + ROWS)
+    assert "the keys are in column 'n/a'" in caplog.text
 
 
 def test_file_of_keys_may_have_a_title_but_no_key_that_is_text(tmp_path):
