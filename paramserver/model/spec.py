@@ -277,6 +277,15 @@ class ModelSpec:
     def parameters(self) -> int:
         return sum(tensor.elements for tensor in self.tensors)
 
+    @property
+    def shown_optimizer(self) -> str:
+        """The optimizer for listings. In a model of tables alone, `optimizer` only holds the model's learning rate."""
+        if self.tensors:
+            return str(self.optimizer)
+        if len(used := {table.optimizer for table in self.tables}) == 1:
+            return str(used.pop())
+        return f"per table: {', '.join(sorted({one.kind for one in used}))}"
+
     def validate(self) -> list[Problem]:
         """Return all problems of the spec, or an empty list if it is valid. Huge shapes cause no large allocations."""
         problems = list(name_problems("name", self.name))

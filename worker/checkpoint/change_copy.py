@@ -21,10 +21,11 @@ from paramserver.model import clocks
 from paramserver.model.companions import EPOCHS
 from paramserver.model.grouped_update import first_scalars
 from paramserver.model.layout import Layout
+from paramserver.model.spec import ModelSpec
 from paramserver.numerics.tables.keys import member_numbers
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.tables.spec import TableSpec
-from paramserver.numerics.types import FLOAT
+from paramserver.numerics.types import FLOAT, float32
 from paramserver.wire.records import POSITION_KEY, TRACKED_KEY, Record
 from paramserver.worker.checkpoint.change import Plan, warn_not_reset
 from paramserver.worker.checkpoint.contents import Checkpoint, check_new_weights, initial_scalars
@@ -80,6 +81,7 @@ def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
         saved,
         spec=spec,
         step=step,
+        rates=_rescaled_rates(saved, spec),
         weights=flats[0],
         slots=tuple(flats[1:]),
         scalars=saved.scalars if saved.unfinished else _scalars(plan, old, rows, new, ticks),
@@ -87,6 +89,23 @@ def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
         tables=tables,
         part_clocks=(ticks,) if ticks and tables else (),
     )
+
+
+def _rescaled_rates(saved: Checkpoint, spec: ModelSpec) -> tuple[tuple[int, float], ...]:
+    """Return the rates of `set_learning_rate` for a model of tables alone, whose own rate is that of its first table.
+
+    Every table's rate is multiplied by the ratio of the set rate to the model's own, so that ratio must not change.
+    """
+    old, new = saved.spec.optimizer.learning_rate, spec.optimizer.learning_rate
+    if old == new or not saved.rates:
+        return saved.rates
+    if all(rate == old for _, rate in saved.rates):
+        return tuple((step, new) for step, _ in saved.rates)
+    if not old or not new:
+        cause = f"the rate of model {spec.name!r} cannot change from {old:g} to {new:g} after set_learning_rate"
+        hint = f"call set_learning_rate({old:g}) first"
+        raise InvalidArgument(f"{cause}, because the tables follow their ratio", hint)
+    return tuple((step, float32(rate * new / old)) for step, rate in saved.rates)
 
 
 def _scalar_rows(saved: Checkpoint) -> list[tuple[float, ...]]:

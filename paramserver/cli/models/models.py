@@ -188,8 +188,8 @@ def _as_json(model: Description, used: Sequence[TableUsage] = ()) -> dict[str, o
     spec, usage = model.spec, {one.table: asdict(one) for one in used}
     return {
         "name": spec.name, "model": model.model, "generation": model.generation, "open": model.open,
-        "parameters": spec.parameters, "optimizer": str(spec.optimizer),
-        "optimizer_parameters": optimizer_fields(str(spec.optimizer)), "ranks": spec.ranks,
+        "parameters": spec.parameters, "optimizer": spec.shown_optimizer,
+        "optimizer_parameters": optimizer_fields(spec.shown_optimizer), "ranks": spec.ranks,
         "reduction": spec.reduction.name, "non_finite": spec.non_finite.name, "block_bytes": spec.block_bytes,
         "log_codec": spec.log_codec.name, "mode": spec.mode.name, "min_workers": spec.min_workers,
         "staleness": spec.staleness,
@@ -218,6 +218,15 @@ def _blocks(numbers: range) -> str:
     return f"{numbers[0]}..{numbers[-1]}{steps}" if numbers else "-"
 
 
+def _rate_change(model: Description, step: int, rate: float) -> str:
+    """Describe a change of the model's learning rate, with the rates that the tables then have."""
+    from paramserver.model.plan import StepPlan, table_rates
+
+    pairs = zip(model.spec.tables, table_rates(model.spec, StepPlan(), rate), strict=True)
+    tables = ", ".join(f"{escape(one.name)} {own:g}" for table, own in pairs for one in table.separate)
+    return f"learning rate {rate:g} from step {step}" + (f" (tables: {tables})" if tables else "")
+
+
 def _described(model: Description, pushes: int | None = None) -> str:
     from paramserver.model.spec import Mode
 
@@ -244,7 +253,7 @@ def _described(model: Description, pushes: int | None = None) -> str:
         *waits,
         *([] if pushes is None else [f"pushes of all ranks: {pushes}"]),
         f"non-finite gradients: {spec.non_finite.name}; sums logged in {spec.log_codec.name}",
-        *(f"learning rate {rate:g} from step {step}" for step, rate in sorted(dict(model.rates).items())),
+        *(_rate_change(model, step, rate) for step, rate in sorted(dict(model.rates).items())),
         "",
         *listing(
             ("group", "blocks"),
