@@ -56,19 +56,27 @@ if TYPE_CHECKING:
         rounds,
         ssp,
     )
+    from paramserver.worker.api.streams.files import FileSource
+    from paramserver.worker.api.streams.kafka import KafkaSource
+    from paramserver.worker.api.streams.loop import Batch
+    from paramserver.worker.api.streams.source import Source
     from paramserver.worker.bundled.data.columns import read_columns
     from paramserver.worker.checkpoint.change import Change
+    from paramserver.worker.types.string_keys import hash_keys
     from paramserver.worker.types.table_spec import table
 
 _HOMES = {
     # The module that defines each public name. An empty string means that the name is itself a submodule.
+    "Batch": "paramserver.worker.api.streams.loop",
     "Client": "paramserver.worker",
     "Contributed": "paramserver.worker",
     "Codec": "paramserver.numerics.types",
     "LINEARIZABLE": "paramserver.worker",
+    "FileSource": "paramserver.worker.api.streams.files",
     "Future": "paramserver.worker",
     "GradientCodec": "paramserver.numerics.types",
     "Handover": "paramserver.worker",
+    "KafkaSource": "paramserver.worker.api.streams.kafka",
     "Link": "paramserver.worker",
     "Lock": "paramserver.worker",
     "LossScale": "paramserver.worker",
@@ -78,6 +86,7 @@ _HOMES = {
     "Publisher": "paramserver.worker",
     "Pushed": "paramserver.worker",
     "Reduction": "paramserver.model.spec",
+    "Source": "paramserver.worker.api.streams.source",
     "Spec": "paramserver.worker",
     "Subscriber": "paramserver.worker",
     "TensorSpec": "paramserver.model.spec",
@@ -102,6 +111,7 @@ _HOMES = {
     "errors": "",
     "ftrl": "paramserver.numerics.tables.optimizers",
     "flower": "",
+    "hash_keys": "paramserver.worker.types.string_keys",
     "jax": "",
     "lightning": "",
     "load_weights": "paramserver.worker",
@@ -121,13 +131,16 @@ _HOMES = {
 
 __all__ = [
     "LINEARIZABLE",
+    "Batch",
     "Change",
     "Client",
     "Codec",
     "Contributed",
+    "FileSource",
     "Future",
     "GradientCodec",
     "Handover",
+    "KafkaSource",
     "Link",
     "Lock",
     "LossScale",
@@ -137,6 +150,7 @@ __all__ = [
     "Publisher",
     "Pushed",
     "Reduction",
+    "Source",
     "Spec",
     "Subscriber",
     "Table",
@@ -159,6 +173,7 @@ __all__ = [
     "connect",
     "errors",
     "ftrl",
+    "hash_keys",
     "jax",
     "load_weights",
     "momentum",

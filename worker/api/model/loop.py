@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from paramserver.worker.api.model.creation import start_over
 from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import InvalidArgument, ParameterServerError
+from paramserver.worker.errors import ParameterServerError
 from paramserver.worker.push.positions import Position
 
 log = logging.getLogger("paramserver")
@@ -24,6 +24,7 @@ REPEATED = (
     "the loop over model %r has repeated %s %d %d times, because only a push advances it. To skip a batch, push zeros "
     "instead of using `continue`; with non_finite=NonFinite.SKIP, you can also push a gradient that is not finite"
 )
+_NO_BATCH = contextlib.nullcontext()
 
 observers: list[Callable[[str, Any, int], None]] = []
 """Callbacks that receive the events of all training loops, as `(event, steps, number)`. `steps` is a `ModelSteps`.
@@ -74,7 +75,7 @@ class OpenStream(Protocol):
 
     def position_of_push(self, given: Position) -> Position: ...
 
-    def name_batch_in(self, error: InvalidArgument) -> None: ...
+    def naming_batch(self) -> contextlib.AbstractContextManager[None]: ...
 
     def close(self) -> None: ...
 
@@ -115,10 +116,9 @@ class TrainingLoop:
             given = self.adapter_position
         return given if self.stream is None else self.stream.position_of_push(given)
 
-    def name_batch_in(self, error: InvalidArgument) -> None:
-        """Add the partitions and offsets of a stream's batch to the error that rejects its gradient."""
-        if self.stream is not None:
-            self.stream.name_batch_in(error)
+    def naming_batch(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context that adds the offsets of a stream's batch to an error that rejects its gradient."""
+        return _NO_BATCH if self.stream is None else self.stream.naming_batch()
 
     def restore_positions(self, timeout: float | None) -> None:
         """Read the positions again after a `seek`, so that the batch of a repeated step is pending again."""

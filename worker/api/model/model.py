@@ -22,6 +22,8 @@ from paramserver.worker.api.model.rounds import ModelRounds
 from paramserver.worker.api.model.steps import ModelSteps
 from paramserver.worker.api.model.tables import Tables
 from paramserver.worker.api.model.totals import Totals, start_totals
+from paramserver.worker.api.streams.loop import Batch, StreamLoop, blocking
+from paramserver.worker.api.streams.source import Source
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved
 from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.concurrency.futures import Future
@@ -328,6 +330,46 @@ class Model:
         self._steps.step_was_read = True
         return self._steps.until(until, "step")
 
+    def stream(
+        self,
+        source: Source,
+        *,
+        batch_size: int = 256,
+        max_wait: float = 0.1,
+        follow: bool = True,
+        skip_expired: bool = False,
+    ) -> Iterator[Batch]:
+        """Iterate over the batches of a partitioned stream, so that the model trains on each event exactly once.
+
+        Push once per batch, or call `batch.skip()`. The push stores the batch's offsets, and a restarted worker
+        continues after them. The next batch is read meanwhile. You need not wait for the push, because the next
+        iteration does, and raises its error.
+
+        Partition `p` belongs to rank `p % ranks`, so every rank needs a worker. In BSP and SSP with several ranks, a
+        rank without events gets empty batches while others have work. You may push those or pass over them.
+
+        Args:
+            source: A `FileSource`, a `KafkaSource`, or your own `Source`.
+            batch_size: The most events in a batch.
+            max_wait: The most seconds to wait for a batch to fill.
+            follow: Whether to wait for more events at the end of the stream, instead of ending the loop.
+            skip_expired: Whether to log a warning and continue if events expired before they were read.
+
+        Raises:
+            Gone: Events expired before they were read, or a partition was truncated.
+            Unavailable: The source cannot be reached.
+            RankTaken: Another worker has taken over this rank.
+            FailedPrecondition: A batch was not pushed, the model has the offsets of another source, the handle has no
+                rank, or the model is elastic.
+
+        Examples:
+            ```python
+            for batch in model.stream(paramserver.FileSource("clicks")):
+                model.push(compute_gradients(model.pull(), batch))
+            ```
+        """
+        return blocking(StreamLoop(self._handle, self._steps, source, batch_size, max_wait, follow, skip_expired))
+
     def buffer(self) -> Tensors:
         """Allocate gradient arrays that `push_pull` sends without a copy. Do not change them while a step is in flight.
 
@@ -393,18 +435,19 @@ class Model:
             FailedPrecondition: A step is in flight, `step` is not the current step, the handle has no rank, or
                 `position` differs from a `pending_position`.
         """
-        return self._steps.push_pull(
-            gradients,
-            step=step,
-            partial=partial,
-            timeout=timeout,
-            out=out,
-            hyperparameters=hyperparameters,
-            buffers=buffers,
-            rows=rows,
-            table_rates=table_rates,
-            position=position,
-        )
+        with self._steps.naming_batch():
+            return self._steps.push_pull(
+                gradients,
+                step=step,
+                partial=partial,
+                timeout=timeout,
+                out=out,
+                hyperparameters=hyperparameters,
+                buffers=buffers,
+                rows=rows,
+                table_rates=table_rates,
+                position=position,
+            )
 
     def begin(
         self,
@@ -459,17 +502,18 @@ class Model:
         Returns:
             A future that completes when every block is applied. `pull()` then returns the new weights.
         """
-        return self._steps.push(
-            gradients,
-            step=step,
-            partial=partial,
-            timeout=timeout,
-            hyperparameters=hyperparameters,
-            buffers=buffers,
-            rows=rows,
-            table_rates=table_rates,
-            position=position,
-        )
+        with self._steps.naming_batch():
+            return self._steps.push(
+                gradients,
+                step=step,
+                partial=partial,
+                timeout=timeout,
+                hyperparameters=hyperparameters,
+                buffers=buffers,
+                rows=rows,
+                table_rates=table_rates,
+                position=position,
+            )
 
     def accumulate(self, gradients: Mapping[str, Any], *, weight: float = 1.0) -> int:
         """Add `weight * gradients` to a local sum, for gradient accumulation.

@@ -224,13 +224,17 @@ class DistributedOptimizer(torch.optim.Optimizer):
 
     @internals.uncompiled
     @torch.no_grad()
-    def step(self, closure: Callable[[], Any] | None = None, *, timeout: float | None = None) -> Any:
+    def step(
+        self, closure: Callable[[], Any] | None = None, *, timeout: float | None = None, position: Any = None
+    ) -> Any:
         """Submit the gradients, wait until the servers have applied the step, and update the parameters in place.
 
         Args:
             closure: A function that computes the loss and the gradients, as in PyTorch. An optimizer on the workers
                 may call it several times.
             timeout: The timeout in seconds. The default is the optimizer's timeout.
+            position: Where this step's batch ends in your stream, as in `Model.push`. A restarted worker reads it from
+                `model.position` and `model.pending_position`, after `track`. `model.stream` does this for you.
 
         Returns:
             The result of `closure`.
@@ -249,6 +253,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             if isinstance(self._stock, OwnOptimizers):
                 self._stock.step(skip=False)
             return None
+        if position is not None:
+            participant.use_positions()
         # In a process group, `check_run` is a collective call, so every process must make it. `_ignores_position()` may
         # differ between processes, so it is evaluated inside the call.
         if not participant.started:
@@ -278,7 +284,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 participant.step_with(evaluate, scaling, timeout)
             else:
                 evaluate()
-                if not participant.step(scaling, timeout):
+                if not participant.step_at(position, scaling, timeout):
                     return loss
             self._after_step(repeated=repeated)
         except BaseException:

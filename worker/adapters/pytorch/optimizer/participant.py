@@ -75,6 +75,8 @@ class Participant(abc.ABC):
         self.tracker: Tracker | SecondaryOptimizer | None = None
         self.started = False
         """Whether this process has finished a step."""
+        self._has_positions = False
+        """Whether the steps carry positions, from which a restarted script resumes its data."""
         self._last_applied = self._applied = 0
         """After a restart, this rank repeats the steps until `_last_applied`, and pushes none below `_applied`."""
         self._checked = self._warned = self._announced = self._overrides_weights = self._left = False
@@ -195,6 +197,17 @@ class Participant(abc.ABC):
 
         Return False if a GradScaler overflow skips the step on this rank only.
         """
+
+    def use_positions(self) -> None:
+        """Prepare for steps that carry a position in a stream. Raises FailedPrecondition if they cannot."""
+        raise FailedPrecondition(
+            "stream() and step(position=) need an optimizer that runs on the servers, and one process per rank",
+            "use SGD, Adam, AdamW, Adagrad or RMSprop, without DDP or FSDP2",
+        )
+
+    def step_at(self, position: Any, scaling: Scaling | None, timeout: float | None) -> bool:
+        """Like `step`. The position is None unless `use_positions` has succeeded."""
+        return self.step(scaling, timeout)
 
     def _before_step(self) -> list[str]:
         """Check a step that the servers will apply, store the tracked state, and return the changed buffers."""
@@ -387,7 +400,7 @@ class Participant(abc.ABC):
         hint = "call optimizer.track(scheduler=scheduler, ...) before the loop"
         if self.settings.grouped and "initial_lr" in self.settings.param_groups[0]:
             raise FailedPrecondition(f"{resumes}, so its learning rate schedule would start again", hint)
-        if self.settings.grouped or internals.has_scheduler(self.settings.owner):
+        if (self.settings.grouped and not self._has_positions) or internals.has_scheduler(self.settings.owner):
             log.warning("%s: the script must restore its schedule, data and random state itself; or %s", resumes, hint)
 
     # --- weights that were changed outside a step

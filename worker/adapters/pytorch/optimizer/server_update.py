@@ -59,6 +59,7 @@ class ServerUpdate(SingleProcess):
         self._table_modules = tables_in(source) if isinstance(source, torch.nn.Module | list) else {}
         with naming_members(self._table_modules):
             super().__init__(settings, source, options, options.model)
+        self._steps.before_stream, self._steps.step_without_gradient = self._begin_stream, self._step_without_gradient
 
     def _new_gradients(self, undo: contextlib.ExitStack) -> GradientCollector:
         options, steps = self.options, self._steps
@@ -82,6 +83,45 @@ class ServerUpdate(SingleProcess):
     def step(self, scaling: Scaling | None, timeout: float | None) -> bool:
         with naming_members(self._table_modules):
             return self._step(scaling, timeout)
+
+    def use_positions(self) -> None:
+        if isinstance(self.gradients, MeanGradients):
+            cause = "stream() and step(position=) cannot send gradients during backward(), as local_update=True does"
+            raise FailedPrecondition(cause, "pass overlap=False, or omit local_update")
+        self._has_positions = True
+        self.gradients.send_only_in_step()
+
+    def step_at(self, position: Any, scaling: Scaling | None, timeout: float | None) -> bool:
+        if position is not None and not self.gradients.waiting and self._repeats_other_step:
+            cause = f"track() repeats step {self.model.step}, which had no position, so this batch would be lost"
+            raise FailedPrecondition(cause, "call step() once without a batch or a position")
+        self._steps.adapter_position = position
+        try:
+            with self._steps.naming_batch():
+                return self.step(scaling, timeout)
+        finally:
+            self._steps.adapter_position = None
+
+    @property
+    def _repeats_other_step(self) -> bool:
+        """Whether `track()` has gone back to a step that the servers have applied, and whose batch is unknown."""
+        return self.gradients.replaying and self.model.pending_position is None
+
+    def _begin_stream(self) -> None:
+        self.use_positions()
+        while self._repeats_other_step:
+            self.begin_step()
+            self._step_without_gradient()
+
+    def _step_without_gradient(self) -> None:
+        """Make the step of a stream's skipped or empty batch."""
+        self.settings.owner.zero_grad()
+        self.broadcast_parameters()  # The batch may have left NaN in the module's buffers.
+        self.gradients.empty, self.gradients.scale_lost = True, False
+        try:
+            self.settings.owner.step()
+        finally:
+            self.gradients.empty = False
 
     def _step(self, scaling: Scaling | None, timeout: float | None) -> bool:
         gradients = self.gradients
@@ -215,6 +255,7 @@ class ServerUpdate(SingleProcess):
 
     def _seek(self, step: int) -> None:
         self._steps.seek(step)
+        self._steps.restore_positions(self._timeout)
 
     def broadcast_parameters(self) -> None:
         if self.gradients.waiting:

@@ -80,7 +80,7 @@ class SingleProcess(Participant):
             self._run = RunIdentity(self.client, self.model, facts, initial, lambda: current, timeout)
             self.gradients = self._new_gradients(undo)
             self._closing = undo.pop_all()
-        steps.between_steps = self.begin_step
+        steps.between_steps, steps.before_stream = self.begin_step, self.use_positions
         if settings.grouped and self._spec.mode is Mode.FIXED and self._spec.ranks > 1:
             self.deadlocks.attach()
 

@@ -147,6 +147,8 @@ class GradientCollector:
         """Whether the gradients of this step may differ from the gradients that the hooks saw."""
         self.replaying = False
         """Whether a restarted script is recomputing a step that the servers have already applied."""
+        self.empty = False
+        """Whether the step has no gradient at all, whatever the policy for unused parameters is."""
         self.scale_lost = False
         """True after a step with a GradScaler has failed. It is then unknown whether the gradients are still scaled."""
         self.tracker: Tracker | SecondaryOptimizer | None = None
@@ -288,7 +290,7 @@ class GradientCollector:
         names, skip = self._updated(), self.replaying or (scaling is not None and scaling.overflow)
         if scaling is not None:
             scaling.unscale(self._parameters.values())
-        rows = self._tables.rows(self._settings.unused)
+        rows = {} if self.empty else self._tables.rows(self._settings.unused)
         self._push_again = lambda timeout: self._push(self._updated(), rows, buffers, timeout, skip=skip)
         if (opened := self.open) is not None:
             self._receiver.wait()
@@ -346,6 +348,8 @@ class GradientCollector:
 
     def _updated(self) -> set[str]:
         """Return the parameters that the step updates. Raises InvalidArgument if a required gradient is missing."""
+        if self.empty:
+            return set()
         frozen = self._steps.preparer.frozen
         trained = {name: one for name, one in self._weights.items() if name not in frozen}
         missing = [name for name, parameter in trained.items() if parameter.grad is None]
@@ -366,6 +370,11 @@ class GradientCollector:
                     raise
                 self.reconnect(timeout)
             self.open, self.may_stream, self.irregular = None, False, True
+
+    def send_only_in_step(self) -> None:
+        """Stop sending early, because a position is stored before the first block and cannot be withdrawn."""
+        self.may_stream = self._streams = False
+        self.irregular |= self.open is not None
 
     def stop_watching(self) -> None:
         """Stop checking gradients, and send them only in `step()`. Call this before anything has been sent early."""

@@ -7,7 +7,7 @@ process, and broadcast the results to the other processes.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any
+from typing import Any, NoReturn
 
 from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker import plain_data
@@ -65,6 +65,9 @@ class GroupModel:
             return list(zip(found.ranks, found, strict=True))
 
         return Gathered(dict(self._group.decide(by_rank)))
+
+    def stream(self, *_: Any, **__: Any) -> NoReturn:
+        raise FailedPrecondition("stream() does not support DDP, FSDP2 or a process group", "make each process a rank")
 
     def __getattr__(self, name: str) -> Any:
         if self._model is None:

@@ -1,0 +1,44 @@
+"""Rejects the arguments and models with which `Model.stream` could not count every event once."""
+
+from __future__ import annotations
+
+import os
+
+from paramserver.model.spec import Mode
+from paramserver.worker.api.model.handle import Handle
+from paramserver.worker.environment import RANKS, rank_from_environment
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+
+WAIT_S_MAX = 3600
+ASP_RANKS = 64
+"""The ranks of an ASP model that was created without `ranks=`."""
+
+
+def check_options(source: object, batch_size: int, max_wait: float) -> None:
+    if not all(hasattr(source, name) for name in ("name", "partitions", "read", "close")):
+        raise InvalidArgument(f"source: {source!r}", "expected a paramserver.FileSource, KafkaSource or other Source")
+    if not isinstance(name := getattr(source, "name", None), str) or not name:
+        raise InvalidArgument(f"the source has the name {name!r}", "expected a string that is not empty")
+    if type(batch_size) is not int or batch_size < 1:
+        raise InvalidArgument(f"batch_size={batch_size!r}", "expected a positive integer")
+    if isinstance(max_wait, bool) or not isinstance(max_wait, int | float) or not 0 < max_wait <= WAIT_S_MAX:
+        raise InvalidArgument(f"max_wait={max_wait!r}", f"expected seconds, above 0 and at most {WAIT_S_MAX}")
+
+
+def check_ranks(handle: Handle) -> int:
+    """Return the handle's rank. Raises FailedPrecondition unless every partition will have a worker."""
+    spec, rank = handle.engine.model.spec, handle.engine.rank
+    if spec.mode in (Mode.ELASTIC, Mode.ROUNDS):
+        cause = f"model {handle.name!r} continues without a lost worker, so it cannot count each event once"
+        raise FailedPrecondition(cause, "use mode=paramserver.asp(), ssp() or bsp() with fixed ranks")
+    if rank is None:
+        raise FailedPrecondition(f"model {handle.name!r} was opened without a rank", "open it with rank=...")
+    # The other modes wait for a missing rank. ASP would silently leave its partitions unread.
+    workers = rank_from_environment(rank, None)[1]
+    is_known = any(map(os.environ.get, RANKS)) or spec.ranks == ASP_RANKS
+    if spec.mode is Mode.ASP and is_known and workers < spec.ranks:
+        raise FailedPrecondition(
+            f"model {handle.name!r} divides the partitions among {spec.ranks} ranks, but WORLD_SIZE is {workers}",
+            "open it with ranks=N and change=paramserver.Change(ranks=N), where N is the number of workers",
+        )
+    return rank
