@@ -76,6 +76,8 @@ FLAGS = (
     PROTOCOL._replace(help="consensus protocol of --local-servers, raft or paxos; permanent for DIR"),
     Flag("--max-restarts", "maximum number of worker restarts on this machine, or of the job with --restart-together",
          flags.integer(0, 1_000_000), 3, "N"),
+    Flag("--restart-window", "count only the restarts within this time against --max-restarts, so that a long job "
+         "survives occasional failures [the job's entire life]", flags.number(1, 31 * 86_400), metavar="SECONDS"),
     Flag("--session-dir", "directory for the workers' session files; reuse it so that the next job gets its ranks "
          "immediately [a temporary directory, or under --local-servers]", flags.path, metavar="DIR"),
     Flag("--log-dir", "append each worker's output to rankN.log in this directory instead of printing it", flags.path,
@@ -152,6 +154,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
             servers=servers.endpoints if servers else ",".join(values["servers"]),
             session_folder=folder(sessions, "--session-dir"),
             max_restarts=values["max_restarts"],
+            restart_window_s=values["restart_window"],
             grace_s=values["grace"],
             log_folder=folder(values["log_dir"], "--log-dir") if values["log_dir"] else None,
             gpus=gpus.line(place.workers, gpus.visible()),

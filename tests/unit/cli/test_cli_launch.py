@@ -241,6 +241,14 @@ def test_job_stops_when_the_restart_limit_is_reached(ending: str, code: int) -> 
     assert "SIGKILL for" not in result.stderr
 
 
+@pytest.mark.parametrize("flags", [(), ("--restart-together",)], ids=["alone", "together"])
+def test_restarts_outside_the_window_do_not_count(flags: tuple[str, ...]) -> None:
+    """The limit is one restart, and the worker fails twice, each time after more than the window."""
+    code = "import os, sys, time\nif os.environ['TORCHELASTIC_RESTART_COUNT'] < '2': time.sleep(1.1); sys.exit(7)"
+    result = run_launcher("--max-restarts", "1", "--restart-window", "1", *flags, *python(code))
+    assert (result.returncode, result.stderr.count("of 1 within 1 s")) == (0, 2), result.stderr
+
+
 # --- signals
 
 

@@ -48,6 +48,8 @@ class AgentLink:
         """With --restart-together: the host, port and token that the coordinator has published."""
         self._say, self._place = say, place
         together = f" --restart-together --max-restarts {plan.max_restarts}" * (plan.run_id is not None)
+        if together and plan.restart_window_s is not None:
+            together += f" --restart-window {plan.restart_window_s:g}"
         group = " --process-group" * (plan.master_port is not None)
         self._settings = {
             "servers": plan.servers.split(","),

@@ -25,6 +25,7 @@ from typing import Any
 from paramserver.cli import codes
 from paramserver.cli.jobs.launcher.memory import TAKEN_OVER, forbids_restart
 from paramserver.cli.jobs.launcher.plan import JobPlan
+from paramserver.cli.jobs.launcher.restarts import Restarts
 from paramserver.cli.jobs.launcher.workers import READ_BYTES
 
 SILENCE_S = 15
@@ -101,7 +102,7 @@ class Coordinator:
         self._ready: set[int] = set()
         self._finished: set[int] = set()
         self._running = self._ended = False
-        self._incarnation, self._restarts = -1, 0
+        self._incarnation, self._restarts = -1, Restarts(plan.max_restarts, plan.restart_window_s)
         self._waiting_since_s: float | None = None
         self._held_back: tuple[object, ...] = ()
         """The `start` order, while only node rank 0 has received it."""
@@ -177,7 +178,8 @@ class Coordinator:
     def _handle(self, node_rank: int, kind: str, *fields: Any) -> None:
         if kind == "ready":
             self._ready.add(node_rank)
-            self._incarnation, self._restarts = max(self._incarnation, fields[0]), max(self._restarts, fields[1])
+            self._incarnation = max(self._incarnation, fields[0])
+            self._restarts.advance_to(fields[1])
         elif kind == "stopping":
             self._ready.discard(node_rank)
         if not self._running:  # the first failure has ended the incarnation, and later ones are its consequences
@@ -190,11 +192,11 @@ class Coordinator:
             self._order("stop", *fields)
         elif kind == "failed" and forbids_restart(self._plan.memory):
             self._end(fields[0], f"{fields[1]}: {TAKEN_OVER}")
-        elif kind == "failed" and self._restarts >= self._plan.max_restarts:
-            self._end(fields[0], f"{fields[1]}: restart limit of {self._plan.max_restarts} reached")
+        elif kind == "failed" and self._restarts.exhausted:
+            self._end(fields[0], f"{fields[1]}: restart limit of {self._restarts.limit} reached")
         elif kind == "failed":
-            self._restarts += 1
-            self._order("kill", self._restarts, fields[1])
+            self._restarts.add()
+            self._order("kill", self._restarts.total, fields[1])
 
     def _start_when_ready(self) -> None:
         self._waiting_since_s = self._waiting_since_s or time.monotonic()
@@ -205,7 +207,7 @@ class Coordinator:
             if previous is not None:
                 previous.close()
             self._incarnation += 1
-            self._held_back = "start", self._incarnation, self._restarts, self._store.getsockname()[1]
+            self._held_back = "start", self._incarnation, self._restarts.total, self._store.getsockname()[1]
             self._send(self._held_back, range(1))
             self._running, self._ready, self._finished, self._waiting_since_s = True, set(), set(), None
         elif self._listener is not None and time.monotonic() - self._waiting_since_s > self._timeout_s:

@@ -4,7 +4,8 @@
 
 - No worker, and no descendant of a worker, survives the end of `Job.run`. This holds even if the launcher is killed.
 - A rank restarts only after all processes of its previous run have exited.
-- There are at most `max_restarts` restarts in total, and none after the job has begun to stop.
+- There are at most `max_restarts` restarts in total or within the restart window, and none after the job has begun to
+  stop.
 
 This module knows nothing about servers or other machines. The code for those plugs in through `ChildService`.
 """
@@ -31,6 +32,7 @@ from paramserver.cli.jobs.launcher import guard, standby
 from paramserver.cli.jobs.launcher.finished import ADVICE, FinishedRanks
 from paramserver.cli.jobs.launcher.memory import TAKEN_OVER, forbids_restart
 from paramserver.cli.jobs.launcher.plan import JobPlan
+from paramserver.cli.jobs.launcher.restarts import Restarts
 from paramserver.cli.jobs.launcher.workers import READ_BYTES, Worker, how_it_ended
 from paramserver.common import rehearsal
 from paramserver.processes import tree
@@ -76,7 +78,7 @@ class Job:
         """The workers by local rank. A worker stays in this map until its descendants have exited too."""
         self._due: dict[int, str] = {}
         """The local ranks that are waiting for a restart, each with the log line to print for it."""
-        self._restarts = 0
+        self._restarts = Restarts(plan.max_restarts, plan.restart_window_s)
         self._finished, self._say_once = FinishedRanks(plan), cache(say)
         self._received: list[signal.Signals] = []
         self._child_exited = False
@@ -159,7 +161,8 @@ class Job:
         return bool(self._workers)
 
     def _wants_standby(self, local: int) -> bool:
-        return self.code is None and self._restarts < self._plan.max_restarts and local in self._workers
+        may_restart = self._plan.restart_window_s is not None or not self._restarts.exhausted
+        return self.code is None and may_restart and local in self._workers
 
     def _turn(self) -> None:
         self._wait()
@@ -215,14 +218,14 @@ class Job:
         elif awaited := self._finished.awaited_by(local):
             self._say_once(f"rank {worker.rank} waits for {awaited}; {ADVICE}")
             self.fail(128 - code if code < 0 else code, f"{how}: no restart, because it would wait again,")
-        elif self._restarts >= plan.max_restarts:
-            if self._restarts:
+        elif self._restarts.exhausted:
+            if self._restarts.total:
                 self._say("read the output before the first restart, because later errors may only be its consequences")
-            self.fail(128 - code if code < 0 else code, f"{how}: restart limit of {plan.max_restarts} reached,")
+            self.fail(128 - code if code < 0 else code, f"{how}: restart limit of {self._restarts.limit} reached,")
         else:
-            self._restarts += 1
+            self._restarts.add()
             self._due |= dict.fromkeys(range(plan.workers) if plan.master_port else (), "")
-            self._due[local] = f"{how}: restart {self._restarts} of {plan.max_restarts}"
+            self._due[local] = f"{how}: {self._restarts}"
             for one in (self._workers[due] for due in self._due if due in self._workers):
                 # The worker has exited, but its descendants may still be running. Normally they are killed at once.
                 # After a recent preemption warning, they get the rest of the grace period, because one of them may

@@ -39,6 +39,8 @@ class JobPlan:
     """
     run_id: str | None = None
     """The job's name, if the workers of all machines form one process group and restart together."""
+    restart_window_s: float | None = None
+    """If set, only the restarts of the last so many seconds count against `max_restarts`."""
     warm: bool = True
     watchdog_s: float | None = None
     memory: str = ""

@@ -107,7 +107,7 @@ class JobTogether(Job):
             self._connect()
             self._watch(self._plan.watchdog_s)
         if self.code is None and not self._workers:
-            self._report(*(("finished",) if self._running else ("ready", self._incarnation, self._restarts)))
+            self._report(*(("finished",) if self._running else ("ready", self._incarnation, self._restarts.total)))
         if self._coordinator is not None:
             self._coordinator.serve()
         if self._connection is not None:
@@ -138,8 +138,8 @@ class JobTogether(Job):
         if kind == "start":
             self._start_incarnation(*fields)
         elif kind == "kill":
-            self._restarts = fields[0]
-            self._cause = f"{fields[1]}: restart {self._restarts} of {self._plan.max_restarts}"
+            self._restarts.advance_to(fields[0])
+            self._cause = f"{fields[1]}: {self._restarts}"
             self._kill_workers()
         elif kind == "stop":
             self._cause = "all machines are present again"
@@ -150,10 +150,11 @@ class JobTogether(Job):
             if fields[0]:
                 self._give_up(*fields)
         if not self._workers and kind in ("kill", "stop"):
-            self._report("ready", self._incarnation, self._restarts)
+            self._report("ready", self._incarnation, self._restarts.total)
 
     def _start_incarnation(self, incarnation: int, restarts: int, port: int) -> None:
-        self._incarnation, self._restarts = incarnation, restarts
+        self._incarnation = incarnation
+        self._restarts.advance_to(restarts)
         variables = {"MASTER_ADDR": self._master_address, "MASTER_PORT": str(port), **self._interface()}
         for local, starter in enumerate(self._starters):
             if self._plan.watchdog_s is not None:
@@ -230,8 +231,8 @@ class JobTogether(Job):
         self._connection = None
         if not self._running or self.code is not None:
             return
-        cause, limit = "the launcher of node rank 0 was lost", self._plan.max_restarts
-        if self._restarts < limit:
-            self._obey("kill", self._restarts + 1, cause)
+        cause, limit = "the launcher of node rank 0 was lost", self._restarts.limit
+        if not self._restarts.exhausted:
+            self._obey("kill", self._restarts.total + 1, cause)
         else:
             self._give_up(codes.UNREACHABLE, f"{cause}: restart limit of {limit} reached")
