@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
+from paramserver.common.listing import listed
 from paramserver.model.layout import Layout
 from paramserver.model.run_versions import REVISION, RUN_LAYOUT
 from paramserver.model.spec import ModelSpec
@@ -25,10 +26,12 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.block_runs import Runs, blocks_in, runs_of, shard_blocks
 from paramserver.wire.messages import read
 from paramserver.wire.protos import RankView, check_spec_size, spec_from_proto, spec_to_proto, view_from_proto
+from paramserver.worker.cluster.any_replica import unconfirmed_description
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.leader_calls import LeaderCalls
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.cluster.session import Session
+from paramserver.worker.concurrency.tasks import first_of
 from paramserver.worker.errors import FailedPrecondition, NotFound, ParameterServerError
 from paramserver.worker.transport.network import Method, Network
 from paramserver.worker.transport.refusals import to_error
@@ -111,6 +114,12 @@ class Description:
     """The models that hold the newest version, if the request asked for them."""
     replacing: bool = False
     """Whether the next generation of the model is being loaded."""
+    origin: int = 0
+    """The id of the oldest model from which this one descends by changes and divisions alone, or 0."""
+
+    def continues(self, earlier: Description) -> bool:
+        """Return whether only changes and divisions lie between an earlier model of this name and this one."""
+        return 0 < self.origin <= earlier.model < self.model
 
     @property
     def groups(self) -> frozenset[int]:
@@ -121,6 +130,12 @@ class Description:
     def parts(self) -> int:
         """The number of parts in each table, or 0 for a model without tables. Shard n holds part n."""
         return len(self.shards) if self.spec.tables else 0
+
+
+class ModelChanged(FailedPrecondition):
+    """A change or a division has replaced the model with `now`. A handle without a rank follows it."""
+
+    now: Description
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,6 +251,8 @@ class Catalogue:
 
     def __init__(self, network: Network, cluster: Cluster, routes: Routes, session: Session, name: str) -> None:
         self._calls = LeaderCalls(network, cluster, routes, GROUP)
+        self._network = network
+        self._cluster = cluster
         self._session = session
         self._name = name
         self._sequence = session.first_sequence
@@ -276,7 +293,13 @@ class Catalogue:
             return NotFound(f"model {name!r} was deleted", "create it again, or load a checkpoint")
         if now.generation > model.generation:
             cause = f"model {name!r} is now at generation {now.generation}, not {model.generation}"
-            return FailedPrecondition(cause, "it was loaded from a checkpoint meanwhile: open it again")
+            if not now.continues(model):
+                return FailedPrecondition(cause, "it was loaded from a checkpoint meanwhile: open it again")
+            changes = (now.spec.history or ())[len(model.spec.history or ()) :]
+            what = f"it was changed at {listed(changes)}" if changes else "its tables were divided or regrouped"
+            changed = ModelChanged(cause, f"{what}: open it again")
+            changed.now = now
+            return changed
         return NotFound(f"model {name!r} was deleted, and there is another one of that name", "open it again")
 
     async def _of(self, model: Description, call: Awaitable[T]) -> T:
@@ -291,6 +314,14 @@ class Catalogue:
         except UnicodeEncodeError:
             raise NotFound(f"no model {name!r}", "check the name: it is not valid UTF-8") from None
         return self._description(await self._call(Method.DESCRIBE_MODEL, request))
+
+    async def describe_for_reading(self, name: str, timeout_s: float) -> Description:
+        """Like `describe`, but use any replica's description if the leader does not respond soon."""
+
+        async def unconfirmed() -> Description:
+            return self._description(await unconfirmed_description(self._network, self._cluster, name, timeout_s))
+
+        return await first_of(self.describe(name), unconfirmed())
 
     async def hold(self, weights: int) -> Description:
         """Describe the model that holds a published version, and make the servers retain it for two more seconds."""
@@ -362,6 +393,7 @@ class Catalogue:
             published=published_of(message),
             rollbacks=message.rollbacks,
             replacing=message.replacing,
+            origin=message.origin,
             newest=tuple(map(self._description, message.newest)),
         )
 

@@ -33,3 +33,5 @@ async def within(budget: Budget, work: Coroutine[Any, Any, T], why: Callable[[],
     finally:
         if timer is not None:
             timer.cancel()
+        # The function refers to itself and to this task. That cycle would keep the result until a garbage collection.
+        check_progress = None  # type: ignore[assignment]

@@ -470,6 +470,8 @@ class CatalogueMachine:
             return refusal(Reason.CONFLICT, "a worker joined the model during the change; stop it and try again")
         if before is not None:
             self._remove(before)
+            if command.replaces:
+                model = replace(model, origin=before.origin or before.model)
         # The initialization lease ends here, and cannot be claimed again once the model is open. Its epoch is therefore
         # final, and every data group can open its shard with this epoch.
         self._put(replace(model, open=True, initialization=replace(lease, session=0)))

@@ -88,4 +88,5 @@ def from_model(model: ModelRecord) -> pb.ModelDescription:
         rates=[build(pb.RateRecord, one) for one in model.rates],
         published=[build(pb.PublishedVersion, one) for one in model.published],
         rollbacks=model.rollbacks,
+        origin=model.origin,
     )

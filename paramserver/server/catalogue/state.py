@@ -254,6 +254,11 @@ class ModelRecord:
     """
     rounds: tuple[RoundRecord, ...] = ()
     """The latest rounds. A round whose roster was replaced has one entry per roster."""
+    origin: ModelId = 0
+    """The oldest model from which this one descends by changes and divisions alone, or 0 if there is none.
+
+    Older servers forget it, so replicas may differ here. Readers then report the change instead of following it.
+    """
 
     @property
     def loading(self) -> bool:

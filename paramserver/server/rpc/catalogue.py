@@ -16,12 +16,13 @@ import grpc
 from google.protobuf.message import Message
 
 from paramserver.common import checksum
-from paramserver.common.errors import invalid, refuse_problems
+from paramserver.common.errors import Reason, Refusal, invalid, refuse_problems
 from paramserver.common.names import NAME_CHARACTERS_MAX, name_problems
 from paramserver.consensus.core.interface import NodeId
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.model.versions import SEPARATOR
 from paramserver.server.catalogue import protos
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.commands import PublishVersion, RollBack
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
@@ -91,7 +92,7 @@ class CatalogueService:
         without_models = {Method.DESCRIBE_CLUSTER: self._describe_cluster, Method.OPEN_SESSION: self._open_session}
         methods = {
             Method.CREATE_MODEL: self._scoped(self._create_model),
-            Method.DESCRIBE_MODEL: self._scoped(self._describe_model),
+            Method.DESCRIBE_MODEL: self._describe_model,
             Method.CLAIM_INITIALIZATION: self._scoped(self._claim_initialization),
             Method.OPEN_MODEL: self._scoped(self._open_model),
             Method.CLAIM_RANK: self._scoped(self._claim_rank),
@@ -250,6 +251,10 @@ class CatalogueService:
             raise invalid("name", "a model's name or id", "neither")
         if len(request.name) > NAME_CHARACTERS_MAX:
             raise invalid("name", f"at most {NAME_CHARACTERS_MAX} characters", f"{len(request.name)} characters")
+        if request.unconfirmed:
+            return self._describe_unconfirmed(request.name)
+        if limited():
+            await self._check_scope(request)
         if request.wait_ms:
             await self._leader.newer_published(request.name, (request.epoch, request.version), request.wait_ms)
         await self._leader.confirmed()
@@ -266,6 +271,20 @@ class CatalogueService:
         for one in held:
             self._leader.holds.hold(one.model)
         return described
+
+    def _describe_unconfirmed(self, name: str) -> pb.ModelDescription:
+        """Describe a model from this node's replica of the metadata group, which needs no majority."""
+        hosted = self._groups.hosted.get(CATALOGUE_GROUP)
+        if hosted is None or self._machine is None:
+            raise self._groups.elsewhere(CATALOGUE_GROUP)
+        applied, core = hosted.handle.readable_index(), hosted.handle.status().core
+        if applied is None or core is None or applied < core.commit_index:
+            raise Refusal(Reason.NOT_READY, "this replica of the metadata group has not applied its log")
+        found = self._machine.named(self._machine.known_as(name))
+        check_model(name, None if found is None else found.spec.mode)
+        if found is None:
+            raise Refusal(Reason.NOT_READY, f"this replica of the metadata group does not know model {name!r}")
+        return protos.from_model(found)
 
     async def _publish(self, request: pb.PublishRequest, context: Context) -> pb.ModelDescription:
         caller = _caller(request.session, request.sequence, request.secret)

@@ -13,8 +13,10 @@ Each blocking method `x()` waits for the future that `_start_x()` returns, and `
 from __future__ import annotations
 
 import asyncio
+import itertools
 import os
 import threading
+import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
@@ -230,6 +232,9 @@ class Client(ClientLocks, ModelAdmin):
         self._calls = self._new_calls(timeout)
         self._lock = threading.Lock()
         self._models: list[Model] = []
+        """The handles that have a rank. They keep it until they are closed, even if they are dropped."""
+        self._readers: weakref.WeakValueDictionary[int, Handle] = weakref.WeakValueDictionary()
+        self._reader_numbers = itertools.count()
         self._loads = set()
         self._opening: dict[int, asyncio.Lock] = {}
         self._file: sessions.SessionFile | None = None
@@ -423,7 +428,8 @@ class Client(ClientLocks, ModelAdmin):
                 model already exists, if it consists only of `tables`, or if `initial` is a mapping.
             rank: The rank that this handle pushes as, from 0. In elastic training and ASP, `"any"` claims the rank
                 of the session file or of the launcher, or else a free rank.
-                If None, the handle can only pull.
+                If None, the handle only reads. It then follows changes of the model, and is closed when you drop it. If
+                you pass only the name, it also opens without a majority of the servers.
             initial: The initial weights by name, or a function that returns them. The function runs on its own thread,
                 within `timeout`. Only the first client's values are used, and a synchronous rank warns if its own
                 differ. If None, the call waits until another client has sent them. If the sending client fails, a model
@@ -559,7 +565,10 @@ class Client(ClientLocks, ModelAdmin):
                 if isinstance(rank, int):
                     await initializer.warn_if_ignored(described, initial, rank)
             else:
-                described = await self._catalogue.describe(name)
+                if rank is None:
+                    described = await self._catalogue.describe_for_reading(name, timeout or self.timeout)
+                else:
+                    described = await self._catalogue.describe(name)
                 check_trained(described.spec)
                 check_local_update(described.spec, local_update)
                 if rank is not None:
@@ -605,8 +614,11 @@ class Client(ClientLocks, ModelAdmin):
                 # The session keeps the rank and can claim it again immediately.
                 await handle.engine.close(release=False)
                 raise
-            with self._lock:
-                self._models.append(model)
+            if rank is None:
+                self._add_reader(model, handle)
+            else:
+                with self._lock:
+                    self._models.append(model)
             return model
 
         def why() -> str:
@@ -616,6 +628,20 @@ class Client(ClientLocks, ModelAdmin):
             return "; ".join(part for part in known if part)
 
         return self._calls.start(work(), timeout, f"model {name!r}", why)
+
+    def _add_reader(self, model: Model, handle: Handle) -> None:
+        """Track a handle without a rank, but do not keep it alive unless it joins the rounds of its model."""
+        number, reference = next(self._reader_numbers), weakref.ref(model)
+
+        def keep() -> None:
+            with self._lock:
+                if (joining := reference()) is not None and self._readers.pop(number, None) is not None:
+                    self._models.append(joining)
+
+        handle.before_joining = keep
+        handle.close_when_dropped()
+        with self._lock:
+            self._readers[number] = handle
 
     def _trains(self, model: Description) -> bool:
         return any(one.rank is not None and one._engine.model.model == model.model for one in list(self._models))
@@ -648,12 +674,15 @@ class Client(ClientLocks, ModelAdmin):
                 return
             self._calls.closed = True
             models, self._models = self._models, []
+            readers = [handle for handle in self._readers.values() if not handle.closed]
         self._forget()
         if release:
             self._release_locks()
         for model in models:
             # If closing one model times out, close the remaining models without waiting for the servers.
             release = components(model).steps.close(release) and release
+        for handle in readers:
+            handle.close(release=False)
         try:
             outcome(self._calls.thread.submit(self._shut()), CLOSE_TIMEOUT_S)
         except (ParameterServerError, TimeoutError):

@@ -37,6 +37,7 @@ class ModelRounds:
     def join(self, timeout: float | None) -> Future[Tensors]:
         self._handle.check()
         member = self._member_engine()
+        self._handle.before_joining()
 
         async def work() -> Tensors:
             await member.join()

@@ -32,13 +32,12 @@ class Totals:
 
 def start_totals(handle: Handle, timeout: float | None) -> Future[Totals]:
     handle.check()
-    engine = handle.engine
 
-    async def work() -> Totals:
+    async def work(engine: Engine) -> Totals:
         optimizers = {name: place.spec.optimizer for name, place in places(engine.model.spec.tables).items()}
         return Totals(await _pushes(engine), await _rows(engine) if optimizers else {}, optimizers)
 
-    return handle.calls.start(work(), timeout, f"totals of {handle.name!r}", engine.why)
+    return handle.calls.start(handle.following.read((), work), timeout, f"totals of {handle.name!r}", handle.engine.why)
 
 
 def start_pushes(handle: Handle, timeout: float | None) -> Future[int]:

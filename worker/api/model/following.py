@@ -1,0 +1,126 @@
+"""Lets a handle without a rank continue to read after its model was changed or divided (T13 readers-follow).
+
+Both replace the model with a copy that has another id, and possibly other blocks, parts and groups. The handle keeps
+describing the model as it was opened, so the caller's buffers stay valid. Only its reads move to the copy.
+
+The copy includes every update of the old model, and a replica serves it only once it is complete. A read therefore
+cannot go back in time when it moves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from typing import Any, TypeVar
+
+import numpy as np
+
+from paramserver.model.layout import Layout
+from paramserver.numerics.codecs import Codec, Encoded, encode
+from paramserver.numerics.tables.keys import Distinct
+from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.types import FLOAT
+from paramserver.worker.api.model.lost_names import check_kept, lost_names
+from paramserver.worker.cluster.catalogue import Description, ModelChanged
+from paramserver.worker.concurrency.user_threads import to_its_end
+from paramserver.worker.pull.blocks import put_block
+from paramserver.worker.pull.destination import Target
+from paramserver.worker.pull.parts import Part, Parts
+from paramserver.worker.push.engine import Engine
+from paramserver.worker.tables.arrays import keys_of
+from paramserver.worker.tables.names import place_of
+from paramserver.worker.types.tensors import Tensors
+
+T = TypeVar("T")
+Arrived = TypeVar("Arrived", bound=Target)
+_STORAGE = ("_origin", "flat", "whole")
+"""The attributes of `Tensors` that do not describe how recent its values are."""
+
+
+class Following:
+    """The engine that serves a handle's reads. `new_engine` creates one for another generation of the model."""
+
+    def __init__(self, opened: Engine, new_engine: Callable[[Description], Engine]) -> None:
+        self._opened = opened
+        self._new_engine = new_engine
+        self._lost: Mapping[str, str] = {}
+        self._is_closed = False
+        self.engine = opened
+        """The engine of the newest generation. Only the event loop replaces it, so other threads read it just once."""
+
+    def engine_for(self, names: Collection[str]) -> Engine:
+        """Return the engine for a read of these tables or tensors. Raises FailedPrecondition if one was not kept."""
+        engine = self.engine
+        if self._lost:
+            check_kept(names, self._lost, engine.model.spec)
+        return engine
+
+    async def read(self, names: Collection[str], attempt: Callable[[Engine], Awaitable[T]]) -> T:
+        """Return the result of `attempt`, and repeat it on the next generation if the model has changed."""
+        while True:
+            try:
+                return await attempt(self.engine_for(names))
+            except ModelChanged as changed:
+                # A worker must not continue, because its script describes the old model.
+                if self._opened.rank is not None or self._is_closed:
+                    raise
+                await self._move_to(changed.now)
+
+    async def _move_to(self, now: Description) -> None:
+        before = self.engine
+        if now.model <= before.model.model:
+            return  # A concurrent read has moved already.
+        # Record the losses first, so that no thread finds the new engine without them.
+        self._lost = lost_names(self._opened.model.spec, now.spec)
+        self.engine = self._new_engine(now)
+        await before.close(release=False)
+
+    async def pull(self, target: Arrived, part: Part | None, **options: Any) -> Arrived | None:
+        """Like `Engine.pull`. `target` and `part` have the layout of the model as it was opened."""
+        layout, blocks = self._opened.layout, None if part is None else part.blocks
+        if self._opened.rank is not None:
+            return await self._opened.pull(target, blocks=blocks, **options)
+        names = tuple(tensor.name for tensor in layout.spec.tensors) if part is None else part.names
+
+        async def attempt(engine: Engine) -> Arrived | None:
+            if engine is self._opened or _same_blocks(engine.layout, layout):
+                return await engine.pull(target, blocks=blocks, **options)
+            # A model that had no tensors still reads one block, which reports the version.
+            new_blocks = Parts(engine.layout).of(names).blocks if names else {0}
+            arrived = await engine.pull(Tensors(engine.layout, names=names), blocks=new_blocks, **options)
+            if arrived is None:
+                return None
+            await to_its_end(lambda: _rearrange(arrived, target, layout, blocks))
+            return target
+
+        return await self.read(names, attempt)
+
+    async def close(self, release: bool) -> None:
+        self._is_closed = True
+        await self.engine.close(release)
+
+
+def copied_keys(keys: Mapping[str, Any], tables: Sequence[TableSpec]) -> dict[str, Any]:
+    """Return valid keys by table name in arrays that the caller cannot change."""
+    return {
+        name: own if isinstance(own, Distinct) else keys_of(place_of(name, tables).spec, own).copy()
+        for name, own in keys.items()
+    }
+
+
+def _same_blocks(one: Layout, other: Layout) -> bool:
+    return (one.spec.tensors, one.spec.block_bytes) == (other.spec.tensors, other.spec.block_bytes)
+
+
+def _rearrange(arrived: Tensors, target: Target, layout: Layout, blocks: Collection[int] | None) -> None:
+    """Store tensors of another layout in `target`, as if these blocks of `layout` had arrived."""
+    flat = np.zeros(layout.elements, FLOAT)
+    views = layout.unflatten(flat)
+    for name, values in arrived.items():
+        views[name][...] = values
+    # The values were sent in the codec of an encoded target, so encoding them again loses nothing.
+    codec = target.flat.codec if isinstance(target.flat, Encoded) else Codec.FP32
+    for block in range(layout.blocks) if blocks is None else blocks:
+        put_block(block, encode(codec, flat[layout.block_slice(block)]), layout, target.flat, codec)
+    for attribute in Tensors.__slots__:
+        if attribute not in _STORAGE:
+            setattr(target, attribute, getattr(arrived, attribute))
