@@ -46,7 +46,7 @@ class Figures:
         )
         self._staleness = Gauge(
             f"{start}staleness_seconds",
-            "Time since the served version was last known to be the newest.",
+            "Time since the served version and its rows were last known to be the newest.",
             LABELS,
             registry=self._registry,
         )

@@ -16,14 +16,24 @@ import time
 from collections.abc import Callable
 
 from paramserver.serving.replica import LoadedVersions
+from paramserver.serving.rows import RowAccess
 from paramserver.worker.api.client.client import Client
-from paramserver.worker.errors import DeadlineExceeded, NotFound, ParameterServerError, Unavailable
+from paramserver.worker.errors import (
+    DeadlineExceeded,
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    ParameterServerError,
+    Unavailable,
+)
 from paramserver.worker.publish.subscriber import Subscriber
 
 log = logging.getLogger(__name__)
 
 CHECK_S = 2.0
 """The interval between checks of the connection, and between attempts after an error."""
+PAUSE_S_MAX = 1.0
+"""The longest pause between two versions of a trained model, whose every push would otherwise load a new predictor."""
 
 
 class VersionFollower:
@@ -35,13 +45,18 @@ class VersionFollower:
         connect: Callable[[], Client],
         tls_problem: Callable[[], str],
         subscribe: Callable[[Client, str], Subscriber] = Subscriber,
+        *,
+        refresh_s: float = PAUSE_S_MAX,
+        allow_stale: bool = False,
     ) -> None:
         """`connect` opens another client. `tls_problem` returns why TLS fails with every server, or an empty string."""
+        self._pause_s = min(refresh_s, PAUSE_S_MAX)
+        self._rows = RowAccess(allow_stale=allow_stale, timeout_s=client.timeout)
         self._name = name
         self._replicas = replicas
         self._client = client
         self._subscribe = subscribe
-        self._subscriber = subscribe(client, name)
+        self._subscriber = self._new_subscriber(client)
         self._connect = connect
         self._tls_problem = tls_problem
         self._fresh_s = time.monotonic()
@@ -54,6 +69,7 @@ class VersionFollower:
     def start(self) -> None:
         self._receiver.start()
         threading.Thread(target=self._watch, name="connection check", daemon=True).start()
+        threading.Thread(target=self._rows.watch, args=(self._ended,), name="row check", daemon=True).start()
 
     def end(self) -> None:
         self._ended.set()
@@ -61,8 +77,13 @@ class VersionFollower:
 
     @property
     def staleness_s(self) -> float:
-        """Seconds since the served version was last known to be the newest."""
-        return time.monotonic() - self._fresh_s
+        """Seconds since the served version and its rows were last known to be the newest."""
+        return max(time.monotonic() - self._fresh_s, self._rows.staleness_s)
+
+    @property
+    def outage(self) -> str:
+        """The reason why requests that need rows fail now, or an empty string."""
+        return self._rows.outage
 
     @property
     def problem(self) -> str:
@@ -86,16 +107,26 @@ class VersionFollower:
 
     # --- receiving versions
 
+    def _new_subscriber(self, client: Client) -> Subscriber:
+        subscriber = self._subscribe(client, self._name)
+        subscriber._tables.read_rows = self._rows.read
+        return subscriber
+
     def _new_receiver(self) -> threading.Thread:
         return threading.Thread(target=self._receive, args=(self._subscriber,), name="newest weights", daemon=True)
 
     def _receive(self, subscriber: Subscriber) -> None:
         while True:
             try:
+                if self._rows.allow_stale and self._replicas.serving is None:
+                    self._start_unconfirmed(subscriber)
                 for weights in subscriber.follow():
+                    self._rows.use(subscriber._tables.cached_model if weights.tables else None, confirmed=True)
                     self._replicas.take(weights)
                     del weights  # If the version was rejected, this variable must not keep it in memory.
                     self._caught_up()
+                    if subscriber._trained:
+                        self._ended.wait(self._pause_s)
             except Exception as error:  # Retry even after a MemoryError, because the next version may fit.
                 if self._ended.is_set() or subscriber is not self._subscriber:
                     return
@@ -104,6 +135,16 @@ class VersionFollower:
                     log.warning("cannot pull %r, retrying: %s", self._name, failed)
                 self._pull_failed = failed
                 self._ended.wait(CHECK_S)
+
+    def _start_unconfirmed(self, subscriber: Subscriber) -> None:
+        """Load a first version that needs no majority. Its age is unknown until a confirmed version follows."""
+        try:
+            weights = subscriber._pull_from_any_replica()
+        except (NotFound, FailedPrecondition, InvalidArgument):
+            return  # The name is not that of one trained model, or not yet.
+        self._fresh_s, self._pull_failed = -math.inf, ""
+        self._rows.use(subscriber._tables.cached_model, confirmed=False)
+        self._replicas.take(weights)
 
     def _caught_up(self) -> None:
         self._rejected = self._pull_failed = ""
@@ -155,7 +196,7 @@ class VersionFollower:
                 return
             unused.pop_all()
             log.warning("reconnected to cluster %s; serving the newest version of %r there", client.cluster, self._name)
-            before, self._client, self._subscriber = self._client, client, self._subscribe(client, self._name)
+            before, self._client, self._subscriber = self._client, client, self._new_subscriber(client)
             before.close()
             self._receiver.join()
             self._receiver = self._new_receiver()

@@ -5,21 +5,28 @@ once. Any other new version is only a candidate until it has handled a request s
 request, the working version handles that request.
 
 Each response comes from a single version. A version that the predictor cannot load never replaces the working version.
+
+If a change or a restore has taken the rows of the working version away, a request waits briefly for the next version.
 """
 
 from __future__ import annotations
 
 import logging
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
 from paramserver.serving.predictors import Maker, Predict
 from paramserver.worker.publish.subscriber import Weights
+from paramserver.worker.publish.table_following import RowsGone
 from paramserver.worker.publish.table_readers import CachedTable
 
 log = logging.getLogger(__name__)
+
+SUCCESSOR_S = 4.0
+"""How long requests wait for a new version after the first of them has found that its rows are gone."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,9 +37,9 @@ class LoadedVersion:
     epoch: int
     predict: Predict
     tensors: object = field(default=None, repr=False)
-    """The tensor names, shapes and dtypes, for comparison with another version."""
+    """The tensor names, shapes and dtypes, and the table names, for comparison with another version."""
     caches: tuple[CachedTable, ...] = field(default=(), repr=False)
-    """The caches of the embedding tables. All versions share them, and they stop working when the model is replaced."""
+    """The caches of the embedding tables. All versions share them, and they stop working when the model is restored."""
 
 
 class PredictorUnavailable(Exception):
@@ -60,12 +67,14 @@ class LoadedVersions:
         self._name = name
         self._make = make
         self._first = first
-        self._lock = threading.Lock()
+        self._lock = threading.Condition()
         self._working: LoadedVersion | None = None
         self._candidate: LoadedVersion | None = None
         self._taken: tuple[int, int, str, int] | None = None
         self._loading = False
         self._caches: tuple[CachedTable, ...] = ()
+        self._gone: tuple[tuple[CachedTable, ...], float] = ((), 0.0)
+        """The caches whose rows were last found to be gone, and until when requests wait for their successors."""
 
     @property
     def serving(self) -> LoadedVersion | None:
@@ -109,6 +118,7 @@ class LoadedVersions:
                 self._working = replica
             else:
                 self._candidate = replica
+            self._lock.notify_all()
         if before is None:
             self._first(replica)
 
@@ -118,6 +128,26 @@ class LoadedVersions:
         `parse` returns the inputs. It is called once per attempt, because a predictor may modify them. Raises
         PredictorFailed and any error of `parse`.
         """
+        try:
+            return self._predict(parse)
+        except PredictorFailed as failed:
+            if not isinstance(failed.error, RowsGone) or not self._await_successor(failed.replica):
+                raise
+        return self._predict(parse)
+
+    def _await_successor(self, replica: LoadedVersion) -> bool:
+        """Wait until a version with other caches than those of `replica` is loaded, and return whether one is."""
+
+        def is_loaded() -> bool:
+            newest = self._candidate or self._working
+            return newest is not None and newest.caches != replica.caches
+
+        with self._lock:
+            if self._gone[0] != replica.caches:
+                self._gone = replica.caches, time.monotonic() + SUCCESSOR_S
+            return self._lock.wait_for(is_loaded, self._gone[1] - time.monotonic())
+
+    def _predict(self, parse: Callable[[], Any]) -> tuple[LoadedVersion, Any]:
         with self._lock:
             working, candidate = self._working, self._candidate
         assert working is not None
@@ -150,5 +180,6 @@ def _attempt(replica: LoadedVersion, inputs: Any) -> Any:
 
 
 def _tensors(weights: Weights) -> object:
-    """Return the name, dtype and shape of each tensor without converting it."""
-    return [(name, dtype, shape) for name, (dtype, shape, _) in weights._contents.tensors.items()]
+    """Return the name, dtype and shape of each tensor without converting it, and the names of the tables."""
+    tensors = [(name, dtype, shape) for name, (dtype, shape, _) in weights._contents.tensors.items()]
+    return tensors, sorted(weights.tables)

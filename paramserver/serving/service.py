@@ -135,10 +135,13 @@ class Service:
         if self._replicas is None or self._follower is None or (replica := self._replica) is None:
             return said(503, f"no version of {self._name!r} has been loaded yet")
         served, staleness_s = f"version {replica.version}, epoch {replica.epoch}", self._follower.staleness_s
+        if outage := self._follower.outage:
+            return said(503, f"cannot read rows: {served}: {escape(outage, SENTENCE_MAX)}")
         problem = self._follower.problem
         if staleness_s > self._staleness_s_max or (problem and staleness_s > GRACE_S):
             cause = problem or self._replicas.problem or "the servers are unreachable or slow"
-            return said(503, f"stale for {staleness_s:.0f} s: {served}: {escape(cause, SENTENCE_MAX)}")
+            duration = f"{staleness_s:.0f} s" if math.isfinite(staleness_s) else "an unknown time"
+            return said(503, f"stale for {duration}: {served}: {escape(cause, SENTENCE_MAX)}")
         return said(200, f"ready: {served}")
 
     async def _series(self) -> Answer:

@@ -22,6 +22,9 @@ class Source(Protocol):
     def problem(self) -> str: ...
 
     @property
+    def outage(self) -> str: ...
+
+    @property
     def lag(self) -> float: ...
 
 
@@ -30,6 +33,7 @@ class FileSource:
 
     staleness_s = 0.0
     problem = ""
+    outage = ""
     lag = 0.0
 
     def __init__(self, weights: Weights, replicas: LoadedVersions) -> None:

@@ -8,7 +8,7 @@ Every result is a single version whose digest was verified (P1 whole-versions). 
 number). The epoch increases with each rollback and each change of tensor names, shapes or types. A subscriber never
 returns an older version than before, unless the caller requests it (P2 never-backwards). Below, a "trained model" is a
 model that is trained on the servers. Its version is its step, and its epoch is its generation, which increases when a
-checkpoint is loaded.
+checkpoint is loaded, and when the model is changed or divided.
 
 `Subscriber` runs on the caller's thread, and `VersionReader` on the client's event loop.
 """
@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
 from paramserver.model.spec import Mode
 from paramserver.worker.api.arguments import check_version
-from paramserver.worker.cluster.catalogue import Description
+from paramserver.worker.cluster.catalogue import Description, ModelChanged
 from paramserver.worker.cluster.fragments import models_behind
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import (
@@ -42,7 +42,7 @@ from paramserver.worker.publish.version_reader import LOOK_S, LOOK_S_MAX, NOTHIN
 from paramserver.worker.publish.weights import Weights
 from paramserver.worker.push.gradients import Norms
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX, DefaultLimit
-from paramserver.worker.types.consistency import LINEARIZABLE
+from paramserver.worker.types.consistency import LINEARIZABLE, NEWEST
 from paramserver.worker.types.spec import check_name, check_no_tables
 
 if TYPE_CHECKING:
@@ -287,6 +287,23 @@ class Subscriber:
         weights._edits = edits
         return weights
 
+    def _pull_from_any_replica(self) -> Weights:
+        """Return a step of a trained model, with caches of its tables, even if the cluster has no majority.
+
+        The step may be old, so it does not count as seen. It raises the errors of `Client.model` and `Model.pull`.
+        """
+
+        def start(model: Model) -> Future[Any]:
+            return model.pull_later() if model.spec.tensors else start_version(model, -1, timeout_s, NEWEST)
+
+        timeout_s = self._calls.timeout_s
+        tensors, described = self._result(self._of_model(self.name, start, self._end(None)))
+        weights = self._core.trained([(tensors, described)])
+        if described.spec.tables:
+            reading = self._tables.start(self._trained[self.name], tensors, timeout_s, edited=False)
+            weights.tables._add(self._calls.result(reading)[1])
+        return weights
+
     def _edits(self, end: float) -> Waiting[int]:
         if len(self._core.models) > 1 or ((model := self._trained.get(self.name)) and not model.spec.tables):
             return 0
@@ -344,11 +361,17 @@ class Subscriber:
                         name, None, {}, None, None, "fp32", "fp32", Norms(), (), left
                     )
                 model = self._trained[name]
-                return (yield start(model)), model._engine.model
+                result = yield start(model)
+                if not _has_followed(model):
+                    return result, model._engine.model
+                self._trained.pop(name, None)
             except FailedPrecondition as error:
                 if isinstance(error, Gone) or name not in self._trained:
                     raise
-                yield self._trained.pop(name).close  # A checkpoint was loaded, so open the new generation.
+                # Open the new generation. After a change, the caches of earlier versions continue with the old handle.
+                model = self._trained.pop(name)
+                if not isinstance(error, ModelChanged) and not _has_followed(model):
+                    yield model.close
             except NotFound:  # The model was deleted. The caller waits for the name again.
                 while self._trained:
                     yield self._trained.popitem()[1].close
@@ -383,3 +406,8 @@ class Subscriber:
             work.close()
             raise
         return self._calls.start(work, timeout, f"pull of {self.name!r}", self._core.why)
+
+
+def _has_followed(model: Model) -> bool:
+    """Return whether the handle has followed a change. It then still describes the model as it was before."""
+    return model._handle.following.engine is not model._engine

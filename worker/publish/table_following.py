@@ -26,7 +26,7 @@ from paramserver.worker.errors import Closed, Gone, InvalidArgument
 from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.table_readers import CachedTable, TableCopy, TableReader
 from paramserver.worker.pull.puller import PullTarget
-from paramserver.worker.types.consistency import LINEARIZABLE
+from paramserver.worker.types.consistency import LINEARIZABLE, Consistency
 from paramserver.worker.types.tensors import Tensors
 
 if TYPE_CHECKING:
@@ -36,6 +36,14 @@ CACHE_ROWS = 100_000
 REFRESH_S = 1.0
 
 Step = tuple[Tensors | None, Mapping[str, TableReader]]
+
+
+class RowsGone(Closed):
+    """The rows of a version can never be read again, because their model or table was deleted or replaced."""
+
+
+def _read_linearizably(model: Model, table: str, keys: Distinct) -> Any:
+    return model.tables.lookup({table: keys}, consistency=LINEARIZABLE)[table]
 
 
 class TableFollowing:
@@ -58,6 +66,13 @@ class TableFollowing:
         self._saver: Saver | None = None
         self.received = 0
         """The bytes of rows and evictions that the copies have received."""
+        self.read_rows: Callable[[Model, str, Distinct], Any] = _read_linearizably
+        """Reads the rows that a cache lacks."""
+
+    @property
+    def cached_model(self) -> Model | None:
+        """The handle from which the newest caches read, or None if there are no caches."""
+        return None if self._copies else self._model
 
     def start(self, model: Model, dense: Tensors | None, timeout: float, *, edited: bool) -> Future[Step]:
         """Start reading the tables. The future returns the dense weights and the tables.
@@ -92,12 +107,12 @@ class TableFollowing:
         def fetch(name: str, hashes: Hashes) -> Flat:
             keys = Distinct(hashes, np.empty(0, np.int32))
             try:
-                return cast(Flat, model.tables[name].lookup(keys, consistency=LINEARIZABLE))
+                return cast(Flat, self.read_rows(model, name, keys))
             except Closed:
-                if model._calls.closed:
+                if model._calls.closed or not model._handle.closed:
                     raise
                 cause = f"the rows of this version are gone, because model {model.name!r} was deleted or replaced"
-                raise Closed(cause, "use a newer version, or keep a copy of the tables instead of a cache") from None
+                raise RowsGone(cause, "use a newer version, or keep a copy of the tables instead of a cache") from None
 
         return {
             spec.name: CachedTable(spec, partial(fetch, spec.name), self._cache_rows, self._refresh_s)
@@ -147,7 +162,9 @@ def start_edits(model: Model, timeout: float) -> Future[int]:
     return model._calls.start(work(), timeout, f"pull of {model.name!r}", model._engine.why)
 
 
-def start_version(model: Model, newer_than: int, timeout: float) -> Future[Any]:
+def start_version(
+    model: Model, newer_than: int, timeout: float, consistency: Consistency = LINEARIZABLE
+) -> Future[Any]:
     """Start a check for a newer step of a model that has only tables, like `pull_later(if_newer_than=)`.
 
     The future returns empty `Tensors` that carry the version, or None if there is no newer step.
@@ -155,7 +172,7 @@ def start_version(model: Model, newer_than: int, timeout: float) -> Future[Any]:
 
     async def work() -> Tensors | None:
         engine = model._engine
-        found = await engine.rows.read([np.empty(0, HASH)] * len(model.spec.tables), PullTarget(None, 0, LINEARIZABLE))
+        found = await engine.rows.read([np.empty(0, HASH)] * len(model.spec.tables), PullTarget(None, 0, consistency))
         empty = Tensors(engine.layout)
         empty.version = found.version
         return empty if found.version > newer_than else None

@@ -39,6 +39,7 @@ example, with `def predict(weights, inputs)` in ./my_model.py:
 example for a network that `paramserver worker` trains:
   paramserver serve digits --data digits --servers 127.0.0.1:7101
 """
+NOTICE_S = 1.0
 
 
 def _module(text: str) -> str:
@@ -87,12 +88,14 @@ FLAGS = (
     Flag("--cache-rows", "number of rows to cache per embedding table", flags.integer(0, 2**30), 100_000, "N"),
     Flag(
         "--refresh-interval",
-        "maximum staleness of a cached row; with --copy-tables, the minimum time between versions",
+        "maximum staleness of a cached row, and the pause (up to 1 s) between versions of a model that is training; "
+        "with --copy-tables, the minimum time between versions",
         flags.number(0, 86_400),
         1.0,
         "SECONDS",
     ),
     Flag("--copy-tables", "keep complete embedding tables in memory, read together with the dense weights"),
+    Flag("--allow-stale", "without a majority of the servers, serve the rows of any replica instead of failing"),
     Flag("--timeout", "seconds to wait for the servers to respond", flags.number(0.1, 86_400), 30.0, "SECONDS"),
 )  # fmt: skip
 
@@ -113,6 +116,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
         problems.append("expected --module MODULE:NAME, or --data for a network that `paramserver worker` trains")
     if {"cache_rows", "copy_tables"} <= values.given:
         problems.append("--cache-rows cannot be used with --copy-tables, which keeps all rows")
+    if values["allow_stale"] and values["copy_tables"]:
+        problems.append("--allow-stale cannot be used with --copy-tables, which reads no rows during a request")
     address = values["listen"]
     host = split_address(address)
     if host is None or not (is_loopback(host[0]) or values["allow_remote"]):
@@ -158,7 +163,10 @@ def run(values: flags.Values, problems: list[str]) -> int:
                 follow = partial(FileSource, paramserver.load_weights(values["weights"]))
         else:
             client = stack.enter_context(connected(values))
+            if values["allow_stale"]:  # The notice needs a majority, and must not delay the start.
+                client.timeout = min(values["timeout"], NOTICE_S)
             say_if_missing(client, values["NAME"])
+            client.timeout = values["timeout"]
             connect = partial(paramserver.connect, values["servers"], timeout=values["timeout"])
             tls_problem = partial(_tls_problem, values["servers"])
             tables = {option: values[option] for option in ("cache_rows", "refresh_interval", "copy_tables")}
@@ -170,6 +178,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
                 connect=connect,
                 tls_problem=tls_problem,
                 subscribe=subscribe,
+                refresh_s=values["refresh_interval"],
+                allow_stale=values["allow_stale"],
             )
         try:
             asyncio.run(service.run(follow, ready))

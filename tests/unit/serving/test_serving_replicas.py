@@ -77,7 +77,7 @@ def test_readiness_fails_after_prolonged_rejection_or_staleness(
     served: tuple[Service, LoadedVersions], staleness_s: float, problem: str, status: int
 ) -> None:
     service, _ = served
-    service._follower = SimpleNamespace(staleness_s=staleness_s, problem=problem)  # type: ignore[assignment]
+    service._follower = SimpleNamespace(outage="", staleness_s=staleness_s, problem=problem)  # type: ignore[assignment]
     assert asyncio.run(service._ready()).status == status
 
 
