@@ -7,6 +7,8 @@ Training and reading:
 - `outbox`: the replies that are queued for a push stream.
 - `pull`, `freshness`, `turns`, `read_budget`: the versions, consistency, order and memory limits of pulls.
 - `tables`, `rank_values`: lookups in embedding tables, and small per-rank values.
+- `prepared`, `prepared_lane`, `local_rows`: lookups on prepared connections.
+- `read_meter`: counts and times the reads that use gRPC.
 - `watch`: announces leaders to clients.
 - `health`, `reflection`: gRPC's standard health check and reflection.
 

@@ -183,6 +183,7 @@ class Freshness:
             message = f"node {self._groups.node}: {refused.reason or 'too many reads wait'}"
             return Refusal(Reason.BUSY, message, group=group, term=refused.term, retry_after_ms=RETRY_AFTER_MS)
         node, _ = self._groups.leader(group)
+        hosted = self._groups.hosted.get(group)
         return Refusal(
             Reason.UNCONFIRMED,
             f"node {self._groups.node} cannot confirm that its state of group {group} is current: "
@@ -192,6 +193,7 @@ class Freshness:
             group=group,
             term=refused.term,
             retry_after_ms=RETRY_AFTER_MS,
+            applied=0 if hosted is None else hosted.handle.readable_index() or 0,
         )
 
     @staticmethod

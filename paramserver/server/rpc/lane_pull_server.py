@@ -9,9 +9,11 @@ the pull uses gRPC. `paramserver.net.lanes` describes the protocol.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import contextlib
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from types import TracebackType
+from typing import TypeAlias
 
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.runtime.threads.mailbox import PostLetter
@@ -29,6 +31,8 @@ FRAME_BYTES = 1024
 """The estimated memory of a queued frame in addition to its payload."""
 SHARE = 4
 """Pulls may use at most 1 / SHARE of a node's lanes."""
+
+SendOffer: TypeAlias = Callable[[lanes.LaneOffer], Awaitable[None]]
 
 
 class ServedPullLane:
@@ -146,6 +150,7 @@ class ServedPullLanes:
         self._post = post
         self._most = listener.lanes_max // SHARE
         self._open: set[ServedPullLane] = set()
+        self._borrowed = 0
         self._idle: dict[bytes, ServedPullLane] = {}
         """The idle lanes by key, starting with the least recently used."""
 
@@ -166,26 +171,48 @@ class ServedPullLanes:
                 lane.close()
                 raise
             return lane
-        if len(self._open) >= self._most and self._idle:
+        found = await self._opened(lambda offer: context.write(lanes.encode_offer(offer)))
+        if found is None:
+            return None
+        threads = None if small else self._listener.threads
+        lane = ServedPullLane(*found, threads, self._post, self._ended, reads=reads)
+        self._open.add(lane)
+        self._listener.open += 1
+        return lane
+
+    @contextlib.asynccontextmanager
+    async def borrowed(self, send_offer: SendOffer) -> AsyncGenerator[lanes.Lane | None, None]:
+        """Yield a new lane that the caller serves itself, or None if no lane is available. Close it afterwards."""
+        found = await self._opened(send_offer)
+        if found is None:
+            yield None
+            return
+        self._borrowed += 1
+        self._listener.open += 1
+        try:
+            yield found[0]
+        finally:
+            self._borrowed -= 1
+            self._listener.open -= 1
+            found[0].close()
+
+    async def _opened(self, send_offer: SendOffer) -> tuple[lanes.Lane, bytes] | None:
+        """Offer a new lane, and return it with its key. Return None if there is no room for it."""
+        if len(self._open) + self._borrowed >= self._most and self._idle:
             oldest = next(iter(self._idle.values()))
             self._ended(oldest)
             oldest.close()
-        offer = self._listener.offer() if len(self._open) < self._most else None
+        offer = self._listener.offer() if len(self._open) + self._borrowed < self._most else None
         if offer is None:
             return None
         try:
-            await context.write(lanes.encode_offer(offer))
-            opened = await self._listener.opened(offer)
+            await send_offer(offer)
+            return await self._listener.opened(offer), offer.key
         except Refusal as refusal:
             # NOT_READY makes the client try another replica.
             raise Refusal(Reason.NOT_READY, refusal.message) from None
         finally:
             self._listener.withdraw(offer)
-        threads = None if small else self._listener.threads
-        lane = ServedPullLane(opened, offer.key, threads, self._post, self._ended, reads=reads)
-        self._open.add(lane)
-        self._listener.open += 1
-        return lane
 
     def give_back(self, lane: ServedPullLane) -> None:
         """Keep the lane for the client's next pull."""

@@ -70,6 +70,8 @@ class PullRequirement:
     min_clocks: tuple[int, ...] = ()
     pin: int = 0
     current: bool = False
+    unconfirmed: bool = False
+    """Whether the reader continues without the confirmation that it wanted (R7 newest-reads)."""
 
     def of(self, block: int) -> BlockRead:
         return BlockRead(
@@ -110,8 +112,11 @@ class PullService:
 
     async def confirm(self, wanted: Iterable[PullRequirement]) -> dict[GroupId, Confirmation]:
         """Confirm the groups of all linearizable pulls in one round. May raise `Refusal`, and has no deadline."""
-        groups = dict.fromkeys(one.group for one in wanted if one.linearizable)
-        return await self._freshness.confirm_all(groups) if groups else {}
+        return await self.confirm_groups(one.group for one in wanted if one.linearizable)
+
+    async def confirm_groups(self, groups: Iterable[GroupId]) -> dict[GroupId, Confirmation]:
+        distinct = dict.fromkeys(groups)
+        return await self._freshness.confirm_all(distinct) if distinct else {}
 
     async def frames(
         self, wanted: PullRequirement, time_left_s: float | None, confirmed: Confirmation | None = None
@@ -148,6 +153,8 @@ class PullService:
     def available(self, wanted: PullRequirement, confirmed: Confirmation | None) -> tuple[int, int] | None:
         """Return the version and the age of the first block, if `frames` would yield it without waiting."""
         age_ms = 0
+        if wanted.unconfirmed:
+            return None
         if wanted.linearizable or wanted.bounded_ms:
             if wanted.bounded_ms:
                 confirmed = self._freshness.last(wanted.group)
@@ -232,7 +239,7 @@ class PullService:
     ) -> tuple[Value, Confirmation | None, int]:
         """Wait for a block, and return its value, the confirmation, and its maximum staleness in milliseconds.
 
-        The staleness is 0 if the pull accepts any committed state.
+        The staleness is 0 if the pull accepts any committed state, or is unconfirmed and of unknown age.
         """
         read = wanted.of(block)
         while True:
@@ -250,6 +257,8 @@ class PullService:
                 age_ms = confirmed.age_ms if confirmed is not None else 0
                 if wanted.bounded_ms and age_ms > wanted.bounded_ms:
                     continue  # The confirmation has just expired.
+                if wanted.unconfirmed and (last := self._freshness.last(wanted.group)) is not None:
+                    age_ms = max(1, last.age_ms)
                 return found, confirmed, age_ms
             try:
                 if found.behind > BEHIND_MAX and not replica.leading_now:

@@ -112,6 +112,7 @@ class Lookup:
             bounded_ms=request.bounded_ms,
             min_clocks=tuple(request.min_clocks),
             pin=request.pin,
+            unconfirmed=request.unconfirmed,
         )
         self.wanted = checked(wanted)
         self._keys = request.keys
@@ -125,7 +126,7 @@ class Lookup:
         self, time_left_s: float | None, confirmed: Confirmation | None = None
     ) -> AsyncGenerator[BlockFrame, None]:
         """Yield one or more frames with rows, all of the same version. May raise `Refusal` or `NoRoom`."""
-        self._reject_if_behind()
+        reject_if_behind(self._replicas.get(self.wanted.group), self.wanted)
         async with contextlib.aclosing(self._puller.frames(self.wanted, time_left_s, confirmed)) as pulled:
             head = await anext(pulled)
             replica = self._replicas.get(self.wanted.group)
@@ -165,15 +166,8 @@ class Lookup:
         frames = _read_if_free(shard, hashes, head)
         return frames[0] if isinstance(frames, list) else None
 
-    def _reject_if_behind(self) -> None:
-        wanted, replica = self.wanted, self._replicas.get(self.wanted.group)
-        shard = None if replica is None or replica.leading_now else replica.shard(wanted.model)
-        if shard is not None and (version := shard.block_versions[-1].version) + BEHIND_STEPS_MAX < wanted.version:
-            raise Refusal(Reason.NOT_READY, f"this replica is at version {version}, far behind {wanted.version}")
-
     def _checked_keys(self, shard: TableShard) -> tuple[list[Hashes], int]:
-        if self._min_edits and shard.edits.count < self._min_edits:
-            raise Refusal(Reason.NOT_READY, "this replica has not applied the latest writes and deletions of rows")
+        check_edits(shard, self._min_edits)
         tables = shard.info.create.spec.tables
         try:
             hashes = unpack_keys(len(tables), self._keys)
@@ -183,6 +177,23 @@ class Lookup:
         if size > LOOKUP_BYTES_MAX:
             raise invalid("keys", f"at most {LOOKUP_BYTES_MAX} bytes of rows", f"{size} bytes", reason=Reason.TOO_LARGE)
         return hashes, size
+
+
+def reject_if_behind(replica: ShardLeader | None, wanted: PullRequirement) -> None:
+    shard = None if replica is None or replica.leading_now else replica.shard(wanted.model)
+    if shard is not None and (version := shard.block_versions[-1].version) + BEHIND_STEPS_MAX < wanted.version:
+        raise Refusal(Reason.NOT_READY, f"this replica is at version {version}, far behind {wanted.version}")
+
+
+def check_edits(shard: TableShard, min_edits: int) -> None:
+    if min_edits and shard.edits.count < min_edits:
+        raise Refusal(Reason.NOT_READY, "this replica has not applied the latest writes and deletions of rows")
+
+
+def rows_gone(shard: TableShard, version: int) -> Refusal:
+    now = shard.block_versions[-1].version
+    message = f"the rows of version {version} are no longer kept; the current version is {now}"
+    return Refusal(Reason.GONE, message, field="version", received=str(version), version=now)
 
 
 def _read_if_free(shard: TableShard, hashes: list[Hashes], head: BlockFrame) -> list[BlockFrame] | Refusal | None:
@@ -211,15 +222,17 @@ def _read(shard: TableShard, hashes: list[Hashes], head: BlockFrame) -> list[Blo
     # applied since the pull, so read the current rows instead of the rows at exactly `head.version`.
     rows = shard.lookup(hashes, None if shard.asynchronous else head.version)
     if rows is None:
-        now = shard.block_versions[-1].version
-        message = f"the rows of version {head.version} are no longer kept; the current version is {now}"
-        return Refusal(Reason.GONE, message, field="version", received=str(head.version), version=now)
+        return rows_gone(shard, head.version)
     data, block, version = rows.view("u1").data, head.block, head.version
+    # These are taken after the rows, so they cover everything that the rows include (R10 reads-never-go-back).
+    newest = max(version, *(store.step for store in shard.stores)) if shard.asynchronous else version
+    edits = shard.edits.count
     return [
         BlockFrame(
             block=block,
-            step=version,
+            step=newest,
             version=version,
+            edits=edits,
             status=BlockStatus.VALUE,
             term=head.term,
             age_ms=head.age_ms,
@@ -229,7 +242,7 @@ def _read(shard: TableShard, hashes: list[Hashes], head: BlockFrame) -> list[Blo
             crc=crc32c(payload),
         )
         for start in range(0, len(data), PAYLOAD_BYTES_MAX)
-    ] or [head]
+    ] or [replace(head, edits=edits)]
 
 
 async def load_rows(
