@@ -52,6 +52,8 @@ DISCARD = "discard parts"
 """Discarding published parts that are newer than the newest complete version."""
 UNFINISHED = "unfinished steps"
 """Loading a checkpoint that contains an unfinished step."""
+OVERFLOWED = "overflowed checkpoints"
+"""Loading a checkpoint whose dense weights or optimizer state are not finite."""
 LOCKS = "locks"
 """Locks and barriers."""
 STRIPES = "stripes"
@@ -98,6 +100,7 @@ COMMAND_FEATURES = (
     NAMED_TABLES,
     HISTORY,
     TABLE_UNDO,
+    OVERFLOWED,
     VERDICTS,
     COMPARED_CRCS,
     CLOSED_CLUSTERS,
@@ -140,14 +143,18 @@ def nodes_without(feature: str, lacking: Callable[[str], Sequence[NodeId]]) -> s
 def require(feature: str, lacking: Callable[[str], Sequence[NodeId]], what: str) -> None:
     """Raise `Refusal` if some node may lack the feature that `what` needs."""
     if nodes := nodes_without(feature, lacking):
-        cause = f"{what} needs {feature}, which {nodes} may lack: it runs an older version, or has not been reachable"
-        raise Refusal(
-            Reason.CONFLICT,
-            cause,
-            condition=Condition.OLDER_SERVER,
-            feature=feature,
-            hint=f"upgrade or start {nodes} with this server's version",
-        )
+        raise older_server(feature, nodes, what)
+
+
+def older_server(feature: str, nodes: str, what: str) -> Refusal:
+    """Return the error for `what`, which needs a feature that these nodes may lack."""
+    return Refusal(
+        Reason.CONFLICT,
+        f"{what} needs {feature}, which {nodes} may lack: it runs an older version, or has not been reachable",
+        condition=Condition.OLDER_SERVER,
+        feature=feature,
+        hint=f"upgrade or start {nodes} with this server's version",
+    )
 
 
 def announcement(digests: Mapping[str, bytes], *, start_closed: bool = False) -> dict[str, bytes]:

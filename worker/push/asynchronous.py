@@ -35,6 +35,8 @@ from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.flight import StepInFlight
 from paramserver.worker.push.group_step import GroupStep, ranges
 from paramserver.worker.push.row_step import RowStep
+from paramserver.worker.tables.applied_rows import AppliedRows
+from paramserver.worker.tables.gradient import Payloads, RowGradient
 from paramserver.worker.tables.lookup import LookupResult
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX, Budget
 from paramserver.worker.types.consistency import ANY, NEWEST, Consistency
@@ -77,6 +79,7 @@ class AsyncRowStep(AsyncGroupStep, RowStep):
 
 class AsyncEngine(Engine):
     _base_version: int | None = None
+    _applied_rows: AppliedRows | None = None
 
     async def _first_step(self, lease: RankLease) -> int:
         """Return this rank's clock.
@@ -85,7 +88,16 @@ class AsyncEngine(Engine):
         process.
         """
         self._note(await self.block_states(), with_weights=False)
-        return self._clocks[lease.rank]
+        step = self._clocks[lease.rank]
+        if self.model.parts:
+            self._applied_rows = await AppliedRows.read(self.values, lease.rank, step)
+        return step
+
+    def row_payloads(self, step: int, rows: RowGradient) -> list[Payloads]:
+        """Omit the rows that had this push when the model was saved (Y2 half-a-push)."""
+        if self._applied_rows is not None and self._applied_rows.step == step:
+            rows = self._applied_rows.omit(rows, self.model.spec.tables)
+        return super().row_payloads(step, rows)
 
     @property
     def can_hold(self) -> bool:

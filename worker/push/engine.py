@@ -52,6 +52,7 @@ from paramserver.worker.push.local_update import LocalCopy, ReturnedSum
 from paramserver.worker.push.positions import Positions
 from paramserver.worker.push.row_step import RowStep
 from paramserver.worker.push.stream import GroupPusher
+from paramserver.worker.tables.gradient import Payloads, RowGradient
 from paramserver.worker.tables.lane_lookups import LaneRowReader
 from paramserver.worker.tables.lookup import LookupResult
 from paramserver.worker.transport.network import Network
@@ -308,6 +309,10 @@ class Engine:
         shards_per_server = max(1.0, len(self.model.shards) / max(1, len(self._cluster.nodes)))
         large = shards_per_server * shard.count * self.model.spec.block_bytes >= self.nearby_bytes_min
         return large and replicas.has_local_follower(reachable, route.address)
+
+    def row_payloads(self, step: int, rows: RowGradient) -> list[Payloads]:
+        """Encode the rows of a step for each part. Any thread may call this."""
+        return rows.payloads(self.model)
 
     def _group_step(self, number: int, **step: Any) -> GroupStep:
         """Create the portion of a step that goes to the shard at position `number`."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from paramserver.admin import backup, backup_folder
+from paramserver.admin import backup
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import stream
@@ -32,9 +32,7 @@ class Verification(ProgramLoad):
         self._random = stream(case.seed, "unattended verification")
         runtime = replace(case.options.runtime, snapshot_log_bytes_min=1 << 30)
         options = replace(case.options, runtime=runtime)
-        # The rows of half a push can be completed only in the same number of groups (`clocks.of_parts`).
-        has_half_pushes = any(len(set(made.checkpoint.part_clocks)) > 1 for made in faulty.backups)
-        groups = case.groups if has_half_pushes else stream(case.seed, "new cluster").choice((1, 1, 1, 1, 2, 3))
+        groups = stream(case.seed, "new cluster").choice((1, 1, 1, 1, 2, 3))
         super().__init__(replace(case, nodes=1, groups=groups, options=options), [Place()], founders=1)
         self._faulty, self._mode, self._history = faulty, mode, history
         self._checked = 0
@@ -86,9 +84,10 @@ class Verification(ProgramLoad):
 
     def _restore_and_train(self, client: SimulatedClient, made: Backup) -> None:
         history, manifest, checkpoint, counts = self._history, made.manifest, made.checkpoint, self.world.counts
-        backup_folder.check(made.path, manifest, lambda _done, _total: None)
         admin, report = SimulatedAdmin(client, self.world.hosts()), TracedProgress(self.world)
-        backup.restore(client, admin, made.path, manifest, timeout_s=BACKUP_TIMEOUT_S, report=report)
+        restored = backup.restore(client, admin, made.path, manifest, timeout_s=BACKUP_TIMEOUT_S, report=report)
+        if restored.failed:
+            raise Violated(f"{made.path.name} cannot be restored: {restored.failed}")
         if made.source == MIXED:
             history.resume_mixed(client, checkpoint)
         else:

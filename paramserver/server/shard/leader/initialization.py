@@ -18,7 +18,7 @@ from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.runtime.interface import Committed, Outcome, Refused
 from paramserver.numerics.codecs import check_size, decode
 from paramserver.numerics.types import FLOAT
-from paramserver.server.features import UNFINISHED, nodes_without
+from paramserver.server.features import OVERFLOWED, UNFINISHED, nodes_without, older_server
 from paramserver.server.shard.leader.open_sum import SumCommand
 from paramserver.server.shard.leader.proposer import SUM_THREAD, ShardProposer
 from paramserver.server.shard.leader.streams import InitialStream, StreamState
@@ -66,10 +66,11 @@ class Initialization:
         stream.pending = None
         stream.in_flight += 1
         self._leader.effects.post(admitted)
+        older_nodes = nodes_without(OVERFLOWED, self._lacking) if info.create.loaded is not None else ""
         self._leader.effects.post(
             self._leader.run,
             SUM_THREAD,
-            lambda: _encode(info, stream.hello.initialization_epoch, frame),
+            lambda: _encode(info, stream.hello.initialization_epoch, frame, older_nodes),
             lambda made: self._encoded(frame, made, self._bytes_of(info, frame)),
         )
 
@@ -161,8 +162,8 @@ def already_open(model: int) -> Refusal:
     )
 
 
-def _encode(info: ShardInfo, epoch: int, frame: PushFrame) -> SumCommand | Refusal:
-    """Validate the values and build their command. This runs on the sum thread."""
+def _encode(info: ShardInfo, epoch: int, frame: PushFrame, older_nodes: str) -> SumCommand | Refusal:
+    """Validate the values and build their command, on the sum thread. `older_nodes` would reject an overflow."""
     if (found := crc32c(frame.payload)) != frame.crc:
         return Refusal(
             Reason.CHECKSUM,
@@ -178,7 +179,10 @@ def _encode(info: ShardInfo, epoch: int, frame: PushFrame) -> SumCommand | Refus
         first = int(np.argmin(np.isfinite(values)))
         tensor, place = info.layout.tensor_at(info.layout.block_slice(frame.block).start + first)
         received = f"{values[first]} in tensor {tensor!r} element {place}"
-        return invalid("initial values", "finite numbers", received, reason=Reason.NON_FINITE)
+        if not info.may_have_overflowed(frame.part, frame.scalars):
+            return invalid("initial values", "finite numbers", received, reason=Reason.NON_FINITE)
+        if older_nodes:
+            return older_server(OVERFLOWED, older_nodes, f"loading {received}")
     command = InitialBlock(
         model=info.create.model,
         generation=info.create.generation,
