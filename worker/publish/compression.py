@@ -22,6 +22,7 @@ from paramserver.model.spec import NonFinite
 from paramserver.numerics.types import FLOAT
 from paramserver.worker import errors
 from paramserver.worker.checkpoint.safetensors_format import BF16
+from paramserver.worker.checkpoint.tables import TABLES
 from paramserver.worker.device.arrays import widened
 from paramserver.worker.errors import InvalidArgument, ProtocolError
 from paramserver.worker.publish.contents import (
@@ -213,8 +214,10 @@ def _pieces(name: str, kind: str, values: Array, zeroed: Array | None, dtype: st
         values = values.copy()
         values.reshape(-1)[zeroed] = 0
     extra: Stored = {}
-    if dtype == "int8" and values.ndim > 1:
-        array, scale = _quantized(name, values)
+    is_table = name.startswith(TABLES)
+    # A row of one value is smaller than its scale.
+    if dtype == "int8" and values.ndim > 1 and not (is_table and values.shape[1] == 1):
+        array, scale = _quantized(name, values, by_row=is_table)
         kind, extra = "I8", {name + SCALE: ("F32", scale)}
     else:
         dtype = dtype if dtype in ("bf16", "fp16") else "bf16" if kind == BF16 else None
@@ -245,16 +248,20 @@ def _smallest(source: NamedTensors, names: Sequence[str], fraction: float) -> di
     return dict(zip(names, np.split(chosen, ends[1:-1]), strict=True))
 
 
-def _quantized(name: str, values: Array) -> tuple[Array, Array]:
+def _quantized(name: str, values: Array, *, by_row: bool) -> tuple[Array, Array]:
     """Quantize symmetrically to int8 with one scale per channel. Return the integers and a broadcastable scale.
 
     PyTorch has output channels on the first axis, and JAX and Keras on the last. Both axes are tried, and the one with
     the lower cost is used. The cost of an axis is its mean squared scale, which is proportional to the squared error.
 
     The scales also take space in the file. If they add b bits per tensor element, the cost is multiplied by 4**b.
+
+    The rows of a table need `by_row`. A lookup reads only a few, so one large row must not round the others to zero.
     """
     sizes, axes = np.abs(values), tuple(range(values.ndim))
     choices = [sizes.max(axis=others, keepdims=True).astype(np.float64) for others in (axes[1:], axes[:-1])]
+    if by_row:
+        del choices[1]
     with np.errstate(over="ignore"):
         largest = min(choices, key=lambda one: float(np.mean(one**2)) * 4 ** (32 * one.size / values.size))
         scale = (largest / INT8_MAX).astype(FLOAT)

@@ -388,7 +388,7 @@ def _summary(model: ModelRecord) -> pb.ModelSummary:
         open=model.open,
         ranks=model.spec.ranks,
         ranks_held=sum(lease.held for lease in model.leases),
-        optimizer=str(model.spec.optimizer),
+        optimizer=model.spec.shown_optimizer,
     )
 
 

@@ -1,6 +1,7 @@
 """Tests quantization, pruning, error reports and integrity checks of exported weights."""
 
 import contextlib
+import json
 from pathlib import Path
 
 import ml_dtypes
@@ -14,6 +15,7 @@ from paramserver.worker.publish import checkpoints
 from paramserver.worker.publish.compression import Compression
 from paramserver.worker.publish.contents import NamedTensors, packed
 from paramserver.worker.publish.export import check_target, export
+from paramserver.worker.publish.exported_tables import readers_of
 
 FIXTURE = Path(__file__).parents[2] / "compat" / "export-1.safetensors"
 SMALL = {
@@ -197,3 +199,18 @@ def test_format_1_opens_and_is_published_decompressed():
         assert set(loaded) == set(SMALL)
         np.testing.assert_allclose(loaded["w"], np.where(np.abs(SMALL["w"]) > 1, SMALL["w"], 0), atol=0.008)
         assert (loaded["b"].tolist(), loaded["count"]) == (SMALL["b"].tolist(), 7)
+
+
+@pytest.mark.parametrize("dim", [1, 2, 4, 32])
+def test_one_large_row_does_not_zero_the_other_rows_of_a_table(path, dim):
+    keys, rows = np.arange(5000), normal(5000, dim)
+    rows[0] = 1e3
+    spec = paramserver.table(dim, paramserver.sgd(1), max_rows=5000).named("t")
+    stored = {"tables/t/keys": keys, "tables/t/weights": rows}
+    arrays = NamedTensors(packed(stored, None, paramserver.NonFinite.ALLOW).raw)
+    weights = paramserver.Weights(NamedTensors(packed(SMALL, None, paramserver.NonFinite.ALLOW).raw), 12, 3, "")
+    weights.tables, _ = readers_of([json.loads(spec.to_json())], arrays)
+    report = export(weights, path, Compression("int8"))[-2]
+    errors = np.abs(paramserver.load_weights(path).tables["t"].lookup(keys) - rows)
+    assert (errors <= np.abs(rows).max(axis=1, keepdims=True) / 250).all()
+    assert (report.name, report.stored_bytes <= report.original_bytes) == ("tables/t/weights", True)
