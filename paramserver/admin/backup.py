@@ -235,7 +235,7 @@ def create(client: Client, admin: Admin, to: BackupWriter, *, timeout_s: float, 
         with cut:
             to.begin(client.cluster, filter(None, [view.founding, *(one.node_uuid for one in view.nodes)]))
             try:
-                _write(client, to, cut, timeout_s, report, failures)
+                _write(client, admin, to, cut, timeout_s, report, failures)
             except (NotFound, FailedPrecondition) as error:
                 reason = error.cause
             else:
@@ -250,7 +250,13 @@ def create(client: Client, admin: Admin, to: BackupWriter, *, timeout_s: float, 
 
 
 def _write(
-    client: Client, to: BackupWriter, cut: Cut, timeout_s: float, report: BackupProgress, failures: _Failures
+    client: Client,
+    admin: Admin,
+    to: BackupWriter,
+    cut: Cut,
+    timeout_s: float,
+    report: BackupProgress,
+    failures: _Failures,
 ) -> None:
     # An edit of rows keeps the step, so the earlier file of an edited model may be out of date.
     earlier = {one.model for one in to.manifest.models}
@@ -285,7 +291,7 @@ def _write(
         report.line(f"resuming the backup started at {there.begun}; unchanged files: {done}")
     for name in cut.without:
         report.line(f"{name}: skipped, because it has no values yet")
-    _check_room(to, cut, wanted, _table_rows(client, cut))
+    _check_room(to, cut, wanted, _table_rows(client, admin, cut))
     # Save published versions first, because the servers drop them sooner than pinned models.
     files = {one.digest: one.stored for one in kept.published}
     found: list[StoredVersion] = []
@@ -322,11 +328,11 @@ def _run_to_save(
     return [replace(newest, size=run.versions[-1].size)]
 
 
-def _table_rows(client: Client, cut: Cut) -> dict[tuple[int, str], int]:
+def _table_rows(client: Client, admin: Admin, cut: Cut) -> dict[tuple[int, str], int]:
     """Return the number of rows by model and stored table. A part that no node reports counts as an average one."""
     if not any(model.spec.tables for model in cut.trained):
         return {}
-    nodes = status.reached(status.ask_cluster(list(client.nodes.values())))
+    nodes = status.reached(admin.statuses(list(client.nodes.values()), 0))
     parts = {model.model: model.parts for model in cut.trained}
     usage = (one for one in totals(group for node in nodes for group in node.groups) if one.model in parts)
     return {
