@@ -86,6 +86,7 @@ nav:
           - guide/partial-gradients.md
           - guide/precision.md
           - guide/asynchronous.md
+          - guide/streams.md
           - guide/diloco.md
           - guide/tables.md
           - Learn from a stream: tutorial-online.md

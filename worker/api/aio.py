@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Generator, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Literal, TypeVar, overload
 
@@ -37,6 +37,8 @@ from paramserver.worker.api.model.handover import Handover as BlockingHandover
 from paramserver.worker.api.model.model import Model as BlockingModel
 from paramserver.worker.api.model.model import components
 from paramserver.worker.api.model.totals import Totals, start_totals
+from paramserver.worker.api.streams.loop import AsyncBatches, Batch, StreamLoop
+from paramserver.worker.api.streams.source import Source
 from paramserver.worker.checkpoint.change import Change
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S, Loaded
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved
@@ -402,6 +404,21 @@ class Model:
         It takes the same arguments and raises the same errors as [`paramserver.Model.steps`][].
         """
         return self._steps.until(until, "step", blocking=False)
+
+    def stream(
+        self,
+        source: Source,
+        *,
+        batch_size: int = 256,
+        max_wait: float = 0.1,
+        follow: bool = True,
+        skip_expired: bool = False,
+    ) -> AsyncIterator[Batch]:
+        """Iterate over the batches of a stream with `async for`, and await one push per batch.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.stream`][].
+        """
+        return AsyncBatches(StreamLoop(self._handle, self._steps, source, batch_size, max_wait, follow, skip_expired))
 
     @property
     def groups(self) -> tuple[int, ...]:
