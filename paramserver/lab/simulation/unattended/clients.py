@@ -56,10 +56,24 @@ class _Thread(LoopThread):
     def __init__(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
         self._stopped = False
+        self.is_frozen = False
+        self._backlog: list[Callable[[], None]] = []
         self.loop = threadless_loop(self.later, lambda: scheduler.now_us)
 
     def later(self, delay_us: int, action: Callable[[], None]) -> None:
-        self._scheduler.after(delay_us, lambda: None if self._stopped else action())
+        self._scheduler.after(delay_us, lambda: self._handle(action))
+
+    def _handle(self, action: Callable[[], None]) -> None:
+        if self.is_frozen:
+            self._backlog.append(action)
+        elif not self._stopped:
+            action()
+
+    def thaw(self) -> None:
+        self.is_frozen = False
+        backlog, self._backlog = self._backlog, []
+        for action in backlog:
+            self.later(0, action)
 
     def submit(self, coroutine: Coroutine[Any, Any, T], awaits: Coroutine[Any, Any, Any] | None = None) -> LoopTask[T]:
         task = _Task(self, coroutine, awaits or coroutine)
@@ -141,6 +155,17 @@ class SimulatedClient(Client):
         """Drop all further pushes to the group."""
         self._simulated_network.muted_group = group
 
+    @property
+    def is_frozen(self) -> bool:
+        return self._thread.is_frozen
+
+    def freeze(self) -> None:
+        """Stop the client's event loop until `thaw`, as SIGSTOP does. Its connections stay open."""
+        self._thread.is_frozen = True
+
+    def thaw(self) -> None:
+        self._thread.thaw()
+
     def kill(self) -> None:
         self._calls.closed = True
         self._thread.stop()
@@ -173,9 +198,14 @@ class SimulatedAdmin(Admin):
         return self._through.world.resolve(self.servers)
 
     def statuses(self, servers: Sequence[str], model: int) -> list[status.Answer]:
-        """All servers must run."""
         request = pb.StatusRequest(blocks=True, model=model)
-        return [status.read_node(self._call(one, Method.STATUS, request, status.ASK_TIMEOUT_S)) for one in servers]
+        return [self._status(address, request) for address in servers]
+
+    def _status(self, address: str, request: pb.StatusRequest) -> status.Answer:
+        try:
+            return status.read_node(self._call(address, Method.STATUS, request, status.ASK_TIMEOUT_S))
+        except Refusal as refusal:
+            return status.UnreachableNode(address=address, cause=refusal.message)
 
     def describe(self) -> pb.ClusterDescription | None:
         async def ask(address: str) -> pb.ClusterDescription | None:

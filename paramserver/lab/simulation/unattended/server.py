@@ -10,6 +10,7 @@ from typing import Any, Protocol
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime import NodeRuntime
 from paramserver.consensus.runtime.options import RuntimeOptions
+from paramserver.consensus.runtime.threads.flush_queue import DeferredSync
 from paramserver.consensus.simulation.host import SimulatedHost
 from paramserver.consensus.simulation.network import Network
 from paramserver.consensus.simulation.schedule import MS, Scheduler, stream
@@ -26,7 +27,7 @@ from paramserver.server import assembly
 from paramserver.server.alarms import Alarms
 from paramserver.server.catalogue.bootstrap import data_groups, layout
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.config import NodeConfig
+from paramserver.server.config import REPLICATED, NodeConfig
 from paramserver.server.disk import Disk
 from paramserver.server.features import VERDICTS
 from paramserver.server.membership import lobby
@@ -195,6 +196,7 @@ class Server(Process):
             lag_us=lambda: host.disk_lag_us + host.disk.wait_us(),
             synced=lambda _: None,
             read_back=lambda _: None,
+            deferred_sync=DeferredSync() if self.config.durability == REPLICATED else None,
         )
         self.runtime = NodeRuntime(
             node=self.config.node,
