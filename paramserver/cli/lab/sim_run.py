@@ -44,6 +44,7 @@ KINDS = (
     "impaired",
     "unattended",
     "stories",
+    "online",
 )
 
 
@@ -67,6 +68,7 @@ EPILOG = (
     "membership changes. With --kind impaired, a job trains beside one slow, full or disconnected server. With "
     "--kind unattended, servers join, fail and are replaced, and the cluster's backups and rescues are restored. "
     "With --kind stories, two clusters share eight addresses, and suffer random accidents with names, clocks and disks."
+    " With --kind online, workers count a stream and readers look at it, through faults, backups and changes."
     "\n\nexample:\n  paramserver sim run --seeds 0:200 --json\n"
 )
 FLAGS = (
@@ -157,6 +159,8 @@ def _show(totals: Totals, wall_s: float, protocol: str) -> None:
         print(f"  {count:8}  {name}")
     for name, count in totals.reached().items():
         print(f"  {count:8}  reached: {name}")
+    for name, count in totals.waived().items():
+        print(f"  {count:8}  waived: {name}")
     if unreached := totals.unreached():
         print(f"failed: no seed reached these states: {', '.join(unreached)}")
     if totals.failed:

@@ -40,19 +40,23 @@ from paramserver.consensus.simulation.shrink import Shrunk, shrink
 from paramserver.lab.simulation.impaired.load import run_impaired_case
 from paramserver.lab.simulation.impaired.scenario import draw_impaired_case
 from paramserver.lab.simulation.impaired.script import MUST_BE_REACHED
+from paramserver.lab.simulation.online.events import draw_online_case
+from paramserver.lab.simulation.online.run import ONLINE_STATES, run_online_case
+from paramserver.lab.simulation.online.shrinking import shrink_online_story
 from paramserver.lab.simulation.stories.events import draw_story_case
 from paramserver.lab.simulation.stories.run import STORY_STATES, run_story_case
 from paramserver.lab.simulation.stories.shrinking import shrink_story
 from paramserver.lab.simulation.unattended.run import UNATTENDED_STATES, run_unattended_case
 from paramserver.lab.simulation.unattended.scenario import draw_unattended_case
+from paramserver.lab.simulation.waivers import waived
 from paramserver.model.spec import Mode
 
 LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING = "ledger", "churn", "training", "system", "reshaped", "keeping"
 LOCKS = "locks"
 ELASTIC, ROUNDS, RECIPE, COUNTING = "elastic", "rounds", "recipe", "counting"
 TABLES = "tables"
-IMPAIRED, UNATTENDED, STORIES = "impaired", "unattended", "stories"
-SCRIPTED = {IMPAIRED: MUST_BE_REACHED, UNATTENDED: UNATTENDED_STATES, STORIES: STORY_STATES}
+IMPAIRED, UNATTENDED, STORIES, ONLINE = "impaired", "unattended", "stories", "online"
+SCRIPTED = {IMPAIRED: MUST_BE_REACHED, UNATTENDED: UNATTENDED_STATES, STORIES: STORY_STATES, ONLINE: ONLINE_STATES}
 """The kinds whose faults come from a script instead of a plan, and the states that their seeds must reach."""
 KINDS = (
     *(LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING, ELASTIC, ROUNDS, RECIPE, LOCKS, COUNTING, TABLES),
@@ -88,6 +92,7 @@ def draw_case(seed: int, *, kind: str = "", nodes: int | None = None, protocol: 
         IMPAIRED: draw_impaired_case,
         UNATTENDED: draw_unattended_case,
         STORIES: draw_story_case,
+        ONLINE: draw_online_case,
     }
     case = draw[kind_of(seed, kind)](seed, nodes=nodes)
     if protocol != PAXOS:
@@ -112,6 +117,7 @@ def run_case(case: Case, *, kind: str = "") -> Report:
         IMPAIRED: run_impaired_case,
         UNATTENDED: run_unattended_case,
         STORIES: run_story_case,
+        ONLINE: run_online_case,
     }
     return run[kind_of(case.seed, kind)](case)
 
@@ -141,6 +147,8 @@ def shrink_one(seed: int, report: Report, *, kind: str = "", nodes: int | None =
     with quiet():
         if kind == STORIES:
             return shrink_story(case, report)
+        if kind == ONLINE:
+            return shrink_online_story(case, report)
         if kind in SCRIPTED:  # Such a seed has no plan to shrink.
             return Shrunk(case, report, runs=0)
         return shrink(case, report, partial(run_case, kind=kind))
@@ -181,6 +189,10 @@ class Totals:
         enough = any(self.kinds[kind] >= COVERING_SEEDS for kind in SCRIPTED)
         return [name for name, count in self.reached().items() if enough and not count]
 
+    def waived(self) -> dict[str, int]:
+        """Return how often each check was waived."""
+        return waived(self.counts)
+
     def as_json(self, wall_s: float) -> dict[str, object]:
         return {
             "seeds": self.seeds,
@@ -194,6 +206,7 @@ class Totals:
             "simulated_to_real": round(self.simulated_ms / 1000 / wall_s, 2) if wall_s else 0.0,
             "kinds": dict(sorted(self.kinds.items())),
             **({"reached": self.reached(), "unreached": self.unreached()} if self.reached() else {}),
+            **({"waived": self.waived()} if self.waived() else {}),
         }
 
 

@@ -1,0 +1,166 @@
+"""Draws a story. Each seed uses only some kinds of events, so that rare combinations occur (swarm testing)."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+
+from paramserver.consensus.simulation.case import Case
+from paramserver.consensus.simulation.profile import Profile
+from paramserver.consensus.simulation.schedule import MS, stream
+from paramserver.lab.simulation.unattended.scenario import draw_unattended_case
+
+PAUSES_S = (0, 0.05, 0.05, 0.2, 0.2, 0.5, 1, 1.5)
+"""The time between two events."""
+WITH_READERS = 0.75
+"""The share of stories with readers. The others are cheaper, and a fault of the readers hides nothing in them."""
+WITH_IMPATIENT_READERS = 0.3
+"""The share of stories with frozen servers whose readers only test the failover."""
+COPIES_MAX = 2
+"""The limit for a story's checkpoints and backups, each of which needs a new cluster."""
+
+
+class Kind(Enum):
+    KILL_WORKER = auto()
+    FREEZE_WORKER = auto()
+    OVERLAP_PUSHES = auto()
+    BAD_EVENT = auto()
+    KILL_SERVER = auto()
+    CUT_POWER = auto()
+    FREEZE_SERVER = auto()
+    CUT_OFF_SERVER = auto()
+    RESTART_ALL = auto()
+    WIPE_DISK = auto()
+    SNAPSHOT = auto()
+    DRAIN = auto()
+    SAVE = auto()
+    BACK_UP = auto()
+    RESTORE = auto()
+    GROW = auto()
+    DIVIDE = auto()
+    CHANGE_L1 = auto()
+    CHANGE_TABLE_RATE = auto()
+    SET_RATE = auto()
+    EDIT_ROW = auto()
+    ADD_PARTITION = auto()
+    PAUSE_DATA = auto()
+    OVERFLOW_ROW = auto()
+
+
+class Level(Enum):
+    """The consistency of a read. The value is how a program asks for it."""
+
+    DEFAULT = "the default consistency"
+    LINEARIZABLE = "LINEARIZABLE"
+    FRESH = "bounded(200)"
+    STALE = "bounded(60000)"
+    ANY = "min_version=0"
+
+
+@dataclass(frozen=True, slots=True)
+class Event:
+    """`salt` decides the details among those that are possible when the event occurs, so any list is a valid story."""
+
+    kind: Kind
+    salt: int = 0
+    pause_s: float = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Reader:
+    """A process with one handle, which chooses one of `levels` for each read."""
+
+    levels: tuple[Level, ...]
+    timeout_s: float = 2
+
+    def describe(self) -> str:
+        return f"{' or '.join(level.value for level in self.levels)}, timeout={self.timeout_s:g}"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Story:
+    events: tuple[Event, ...]
+    readers: tuple[Reader, ...] = ()
+    mode: str = "asp"
+    ranks: int = 1
+    has_dense: bool = False
+    """Whether the model has a dense tensor besides its tables."""
+    is_large: bool = False
+    """Whether the tables have room for so many rows that the servers spread them over several data groups."""
+    is_replicated: bool = False
+    """Whether the servers have durability `replicated`, so that a power cut loses the tail of a log."""
+
+    def describe(self) -> list[str]:
+        traits = {
+            "a dense tensor": self.has_dense,
+            "large tables": self.is_large,
+            "durability replicated": self.is_replicated,
+        }
+        parts = [f"mode {self.mode}", f"ranks={self.ranks}", *(name for name, holds in traits.items() if holds)]
+        readers = [f"reader {number} uses {reader.describe()}" for number, reader in enumerate(self.readers)]
+        return [f"a story with {', '.join(parts)}", *readers]
+
+
+THEMES = (
+    (Kind.KILL_WORKER,),
+    (Kind.FREEZE_WORKER,),
+    (Kind.OVERLAP_PUSHES, Kind.BAD_EVENT),
+    (Kind.KILL_SERVER, Kind.FREEZE_SERVER),
+    (Kind.CUT_OFF_SERVER, Kind.FREEZE_SERVER),
+    (Kind.CUT_OFF_SERVER, Kind.CUT_POWER, Kind.SNAPSHOT),
+    (Kind.CUT_OFF_SERVER, Kind.WIPE_DISK, Kind.SNAPSHOT),
+    (Kind.CUT_OFF_SERVER, Kind.DRAIN),
+    (Kind.RESTART_ALL,),
+    (Kind.BACK_UP, Kind.SAVE, Kind.RESTORE),
+    (Kind.BACK_UP, Kind.SAVE, Kind.OVERFLOW_ROW),
+    (Kind.GROW, Kind.DIVIDE, Kind.CHANGE_L1),
+    (Kind.SET_RATE, Kind.CHANGE_TABLE_RATE),
+    (Kind.EDIT_ROW,),
+    (Kind.ADD_PARTITION, Kind.PAUSE_DATA),
+)
+"""A seed draws its events from a few of these. Each lists kinds that have little effect without each other."""
+COPYING = (Kind.SAVE, Kind.BACK_UP)
+
+
+def draw_online_case(seed: int, *, nodes: int | None = None) -> Case:
+    """Return the seed's first cluster. Servers beyond the third are spares."""
+    source = stream(seed, "online case")
+    count, groups = source.choice((3, 3, 4)), source.choice((1, 2, 2, 3))
+    profile = Profile(delay_us=(MS, 8 * MS), sync_us=source.choice(((MS, 4 * MS), (MS, 20 * MS))))
+    return replace(draw_unattended_case(seed), nodes=nodes or count, groups=groups, profile=profile)
+
+
+def draw_story(seed: int) -> Story:
+    source = stream(seed, "online story")
+    kinds = [kind for theme in source.sample(THEMES, source.randint(2, 3)) for kind in theme]
+    events, readers = _draw_events(source, kinds), _draw_readers(source)
+    chance = stream(seed, "online readers").random()
+    if chance > WITH_READERS:
+        readers = ()
+    elif chance < WITH_IMPATIENT_READERS and Kind.FREEZE_SERVER in kinds:
+        readers = (Reader((Level.STALE,), 0.1), Reader((Level.STALE,), 0.3))
+    return Story(
+        events=events,
+        readers=readers,
+        mode=source.choice(("asp", "asp", "ssp", "bsp")),
+        ranks=source.choice((1, 2, 2, 3)),
+        has_dense=source.random() < 0.5,
+        is_large=source.random() < 0.6,
+        is_replicated=Kind.CUT_POWER in kinds and source.random() < 0.7,
+    )
+
+
+def _draw_events(source: random.Random, kinds: list[Kind]) -> tuple[Event, ...]:
+    events: list[Event] = []
+    for kind in source.choices(kinds, k=source.randint(4, 9)):
+        copies = sum(event.kind in COPYING for event in events)
+        if kind not in COPYING or copies < COPIES_MAX:
+            events.append(Event(kind, source.randrange(1 << 30), source.choice(PAUSES_S)))
+    return tuple(events)
+
+
+def _draw_readers(source: random.Random) -> tuple[Reader, ...]:
+    strict = Reader((Level.LINEARIZABLE,), source.choice((0.3, 2)))
+    choices = [*((level,) for level in Level), tuple(Level)]
+    return strict, *(Reader(levels, source.choice((0.1, 0.3, 2))) for levels in source.sample(choices, 2))

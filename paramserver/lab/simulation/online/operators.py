@@ -1,0 +1,212 @@
+"""Carries out the operators' commands. Each runs in its own process, alongside the later events.
+
+A command may fail, because servers may be down or another command may be running. A restore runs on a healthy cluster,
+so it must succeed.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+
+import paramserver
+from paramserver.admin import backup, backup_folder
+from paramserver.admin.backup_folder import BackupError
+from paramserver.admin.requests import AdminError
+from paramserver.consensus.simulation.errors import Violated
+from paramserver.lab.simulation.online import counter
+from paramserver.lab.simulation.online.counter import NAME, ROWS_TO_DELETE, ROWS_TO_WRITE, SUMS
+from paramserver.lab.simulation.online.ledger import Ledger, Moment
+from paramserver.lab.simulation.online.stage import Stage
+from paramserver.lab.simulation.online.workers import Job
+from paramserver.lab.simulation.unattended.clients import SimulatedAdmin, SimulatedClient, TracedProgress
+from paramserver.lab.simulation.unattended.programs import Program
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.worker.errors import ParameterServerError, ProtocolError
+
+COMMAND_TIMEOUT_S = 6.0
+FAILURES = (ParameterServerError, AdminError, BackupError)
+FACTORS = (0.0625, 0.25, 4.0)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Copy:
+    """A checkpoint that was saved, or a backup that was created and verified. `salt` decides where it is restored."""
+
+    path: Path
+    ledger: Ledger
+    moment: Moment
+    salt: int
+
+
+class Operators:
+    def __init__(self, stage: Stage, job: Job) -> None:
+        self._stage, self._job, self._ledger = stage, job, stage.ledger
+        self._commands: list[Program] = []
+        self.copies: list[Copy] = []
+
+    def are_idle(self) -> bool:
+        return all(command.finished for command in self._commands)
+
+    def _start(self, what: str, state: str, work: Callable[[SimulatedClient], object]) -> None:
+        """Start a command. If it succeeds, the story has reached `state`."""
+        stage = self._stage
+
+        def run() -> None:
+            try:
+                with stage.client("operator") as client:
+                    work(client)
+            except ProtocolError:
+                raise
+            except FAILURES as error:
+                stage.tell(f"(the command that {what} fails: {str(error)[:160]})")
+            else:
+                stage.tell(f"(the command that {what} succeeds)")
+                stage.reach(state)
+            stage.stirred_s = stage.now_s
+
+        stage.tell(f"an operator {what}")
+        self._commands.append(stage.begin(f"the command that {what}", run))
+
+    def _admin(self, client: SimulatedClient) -> SimulatedAdmin:
+        admin = SimulatedAdmin(client, list(client.nodes.values()))
+        admin.timeout_s = COMMAND_TIMEOUT_S
+        return admin
+
+    # --- the beginning of a cluster
+
+    def create(self) -> None:
+        with self._stage.client("operator") as client:
+            model = client.model(NAME, **counter.declaration(self._stage.story))
+            model.tables[SUMS].write(list(ROWS_TO_DELETE), _ones(len(ROWS_TO_DELETE)))
+            if len(model.groups) > 1:
+                self._stage.reach("models in several groups")
+
+    def restore(self, copy: Copy) -> None:
+        try:
+            with self._stage.client("operator") as client:
+                if copy.path.is_dir():
+                    manifest, report = backup_folder.read(copy.path), TracedProgress(self._stage.world)
+                    admin = self._admin(client)
+                    backup.restore(client, admin, copy.path, manifest, timeout_s=COMMAND_TIMEOUT_S, report=report)
+                else:
+                    client.load(copy.path, timeout=COMMAND_TIMEOUT_S)
+        except FAILURES as error:
+            raise Violated(f"a copy cannot be restored: {error}") from None
+        self._stage.reach("copies restored")
+
+    # --- copies
+
+    def save(self, source: random.Random) -> None:
+        copy = self._new_copy("checkpoint-{}.npz", source)
+
+        def work(client: SimulatedClient) -> None:
+            client.save(NAME, copy.path, timeout=COMMAND_TIMEOUT_S)
+            self.copies.append(copy)
+
+        self._start(f"saves {copy.path.name}", "checkpoints saved", work)
+
+    def back_up(self, source: random.Random) -> None:
+        copy = self._new_copy("backup-{}", source)
+
+        def work(client: SimulatedClient) -> None:
+            report = TracedProgress(self._stage.world)
+            with backup_folder.open_new(copy.path) as to:
+                backup.create(client, self._admin(client), to, timeout_s=COMMAND_TIMEOUT_S, report=report)
+            backup_folder.check(copy.path, backup_folder.read(copy.path), lambda _done, _total: None)
+            self.copies.append(copy)
+
+        self._start(f"creates and verifies {copy.path.name}", "backups verified", work)
+
+    def _new_copy(self, pattern: str, source: random.Random) -> Copy:
+        salt = source.randrange(1 << 30)
+        return Copy(self._stage.root / pattern.format(salt % 10_000), self._ledger, self._ledger.moment(), salt)
+
+    # --- the model
+
+    def grow(self, source: random.Random) -> None:
+        table = source.choice((SUMS, counter.SCORES))
+
+        def work(client: SimulatedClient) -> None:
+            rows = counter.tables_of(client.describe(NAME).spec)[table].max_rows
+            client.grow(NAME, {table: 2 * rows})
+
+        self._start(f"grows {table}", "tables grown", work)
+
+    def divide(self, _source: random.Random) -> None:
+        def work(client: SimulatedClient) -> None:
+            with self._job.stopped():
+                client.divide(NAME, timeout=COMMAND_TIMEOUT_S)
+
+        self._start("stops the job and divides the model", "models divided", work)
+
+    def change_l1(self, source: random.Random) -> None:
+        self._change(counter.SCORES, source, l1=float(source.randint(1, 100)))
+
+    def change_table_rate(self, source: random.Random) -> None:
+        self._change(source.choice((counter.SEEN, counter.SEEN, SUMS)), source, learning_rate=source.choice(FACTORS))
+
+    def _change(self, table: str, source: random.Random, **hyperparameters: float) -> None:
+        change = paramserver.Change(name=f"change {source.randrange(1 << 30)}")
+
+        def work(client: SimulatedClient) -> None:
+            with self._job.stopped():
+                spec = client.describe(NAME).spec
+                arguments = counter.redeclaration(self._stage.story, spec, table, **hyperparameters)
+                if table == counter.SEEN and not spec.tensors:
+                    # This table's rate is the model's rate, so the change may replace a rate that was set.
+                    self._ledger.begin_setting(1.0)
+                client.model(NAME, **arguments, change=change, timeout=COMMAND_TIMEOUT_S)
+
+        self._start(f"stops the job and sets {hyperparameters} for {table}", "changes applied", work)
+
+    def set_rate(self, source: random.Random) -> None:
+        factor = source.choice(FACTORS)
+
+        def work(client: SimulatedClient) -> None:
+            model = client.model(NAME)
+            setting = self._ledger.begin_setting(factor)
+            first_step = model.set_learning_rate(factor * model.spec.optimizer.learning_rate)
+            self._ledger.rates.confirm(setting, first_step)
+
+        self._start(f"sets {factor:g} times the declared learning rate", "rates set", work)
+
+    def note_reported_rate(self, client: SimulatedClient) -> None:
+        described = client.describe(NAME)
+        declared = described.spec.optimizer.learning_rate
+        first_step, rate = max(dict(described.rates).items(), default=(0, declared))
+        self._ledger.rates.report(rate / declared, first_step)
+
+    def edit_row(self, source: random.Random) -> None:
+        keys = [key for key in (*ROWS_TO_DELETE, *ROWS_TO_WRITE) if key not in self._ledger.edited]
+        if not keys:
+            return
+        key = source.choice(keys)
+        self._ledger.edited.add(key)
+
+        def work(client: SimulatedClient) -> None:
+            table = client.model(NAME).tables[SUMS]
+            if key in ROWS_TO_DELETE:
+                table.delete([key])
+            else:
+                table.write([key], _ones(1))
+            self._ledger.acknowledge([key], [SUMS], self._stage.now_s)
+
+        self._start(f"{'deletes' if key in ROWS_TO_DELETE else 'writes'} row {key}", "rows edited", work)
+
+    # --- the cluster
+
+    def drain(self, source: random.Random) -> None:
+        """Drain a server, or end its drain. The replicas move only if the cluster has a spare."""
+        node, undo = source.choice(list(self._stage.world.nodes)), source.random() < 0.2
+        request = pb.ReshapeRequest(drain=pb.DrainNode(node=node, undo=undo))
+        what = f"ends the drain of server {node}" if undo else f"drains server {node}"
+        self._start(what, "drains accepted", lambda client: self._admin(client).change(request))
+
+
+def _ones(rows: int) -> np.ndarray:
+    return np.ones((rows, counter.WIDTHS[SUMS]), np.float32)

@@ -1,0 +1,108 @@
+"""The processes that read the model without a rank. Each keeps one handle for as long as its cluster exists."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from typing import Any
+
+import paramserver
+from paramserver.consensus.simulation.errors import Violated
+from paramserver.consensus.simulation.schedule import stream
+from paramserver.lab.simulation.online import counter
+from paramserver.lab.simulation.online.events import Level, Reader
+from paramserver.lab.simulation.online.ledger import Read
+from paramserver.lab.simulation.online.servers import Servers
+from paramserver.lab.simulation.online.stage import Stage
+from paramserver.lab.simulation.unattended.programs import sleep
+from paramserver.worker.api.model.model import Model
+from paramserver.worker.errors import DeadlineExceeded, ParameterServerError, Unavailable
+
+OPTIONS: dict[Level, dict[str, Any]] = {
+    Level.DEFAULT: {},
+    Level.LINEARIZABLE: {"consistency": paramserver.LINEARIZABLE},
+    Level.FRESH: {"consistency": paramserver.bounded(200)},
+    Level.STALE: {"consistency": paramserver.bounded(60_000)},
+    Level.ANY: {"min_version": 0},
+}
+WITHOUT_LEADER = (Level.STALE, Level.ANY)
+"""Any replica can serve these reads, so they need no election."""
+PAUSE_S_MIN, PAUSE_S_MAX = 0.03, 0.4
+OUTAGE_S_MAX = 1.5
+"""How long such reads may fail while only one server is impaired. A replica may first have to learn of a commit."""
+
+
+def read(stage: Stage, model: Model, name: str, level: Level, *, dense: bool, timeout_s: float) -> Read:
+    """Pull the dense tensor or look up all rows, and check the result."""
+    began_s, options = stage.now_s, OPTIONS[level]
+    result: Any
+    if dense:
+        result = model.pull(timeout=timeout_s, **options)
+    else:
+        result = model.tables.lookup(dict.fromkeys(counter.WIDTHS, counter.KEYS), timeout=timeout_s, **options)
+    done = Read(
+        reader=name,
+        changes=counter.changes_in(result),
+        began_s=began_s,
+        ended_s=stage.now_s,
+        age_ms=_promised_age_ms(name, level, result.age_ms),
+    )
+    stage.ledger.check(done)
+    return done
+
+
+def _promised_age_ms(name: str, level: Level, stated_ms: float) -> float:
+    if level is Level.ANY:
+        return math.inf
+    if level is Level.LINEARIZABLE:
+        return 0
+    if level is not Level.DEFAULT and stated_ms > OPTIONS[level]["consistency"].bounded_ms:
+        raise Violated(f"a read exceeds its limit: {name} asked for {level.value}, and got an age of {stated_ms} ms")
+    return stated_ms
+
+
+class ReaderProcess:
+    def __init__(self, stage: Stage, servers: Servers, name: str, reader: Reader) -> None:
+        self._stage, self._servers, self._name, self._reader = stage, servers, name, reader
+        self._random = stream(stage.world.seed, name)
+        self._failing_since_s = math.inf
+        stage.begin(name, self._run)
+
+    def _run(self) -> None:
+        while True:
+            with contextlib.suppress(DeadlineExceeded, Unavailable), self._stage.client(self._name) as client:
+                model = client.model(counter.NAME)
+                while True:
+                    self._read(model)
+                    self._pause()
+
+    def _pause(self) -> None:
+        """Read often just after an event, and then ever more rarely."""
+        quiet_s = self._stage.now_s - self._stage.stirred_s
+        sleep(min(PAUSE_S_MIN + quiet_s / 2, PAUSE_S_MAX) * self._random.uniform(0.5, 1.5))
+
+    def _read(self, model: Model) -> None:
+        stage, level = self._stage, self._random.choice(self._reader.levels)
+        dense, began_s = stage.story.has_dense and self._random.random() < 0.3, stage.now_s
+        try:
+            read(stage, model, self._name, level, dense=dense, timeout_s=self._reader.timeout_s)
+        except (DeadlineExceeded, Unavailable):
+            stage.reach("reads that fail")
+            if level in WITHOUT_LEADER:
+                self._check_outage(began_s)
+        except ParameterServerError as error:
+            raise Violated(f"a reader ends: {self._name} gets {type(error).__name__}: {error}") from None
+        else:
+            self._failing_since_s = math.inf
+
+    def _check_outage(self, began_s: float) -> None:
+        if not self._servers.had_one_fault_at_most(began_s):
+            self._stage.waive("failover, because several servers were impaired")
+            self._failing_since_s = math.inf
+            return
+        self._failing_since_s = min(self._failing_since_s, began_s)
+        if began_s - self._failing_since_s > OUTAGE_S_MAX:
+            raise Violated(
+                f"failover: the reads of {self._name} have failed since {self._failing_since_s:.2f} s, although at "
+                "most one server is impaired"
+            )

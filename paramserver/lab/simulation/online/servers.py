@@ -1,0 +1,112 @@
+"""Carries out the events that happen to servers. Each fault ends on its own after a while."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+
+from paramserver.lab.simulation.online.stage import FOUNDERS, Stage
+from paramserver.lab.simulation.unattended.machines import Machine
+
+DURATIONS_S = (0.1, 0.6, 1.5, 1.5, 2.5, 4)
+"""The longest fault exceeds the delay after which healing replaces a server."""
+RECOVERY_S = 1.5
+"""How long a server still counts as impaired after its fault."""
+
+
+class Servers:
+    def __init__(self, stage: Stage) -> None:
+        self._stage, self._world, self._fleet = stage, stage.world, stage.fleet
+        self._faults: list[tuple[Machine, float, float]] = []
+        """The machine, the start and the end of each fault."""
+        self._has_lost_data = False
+        """Whether a server has lost data since the cluster was last seen healthy."""
+
+    def are_calm(self) -> bool:
+        return all(end_s < self._stage.now_s for _, _, end_s in self._faults)
+
+    def had_one_fault_at_most(self, since_s: float) -> bool:
+        """Return whether two of each group's three replicas have been sound since that time."""
+        impaired = {machine for machine, _, end_s in self._faults if end_s + RECOVERY_S > since_s}
+        return len(impaired) <= (1 if len(self._world.nodes) >= FOUNDERS else 0)
+
+    def _victim(self, source: random.Random) -> Machine | None:
+        """Choose a server without a fault. Half of the time, it is the leader of a data group."""
+        now_s = self._stage.now_s
+        busy = {machine for machine, _, end_s in self._faults if end_s >= now_s}
+        sound = [machine for machine in self._world.nodes.values() if machine.running and machine not in busy]
+        leader = self._world.leader(source.choice(self._world.groups[1:]))
+        leading = [machine for machine in sound if machine.server is leader]
+        candidates = leading if leading and source.random() < 0.5 else sound
+        return source.choice(candidates) if candidates else None
+
+    def _impair(self, machine: Machine, what: str, seconds: float, repair: Callable[[], None]) -> None:
+        stage = self._stage
+        stage.tell(f"server {machine.node} {what} for {seconds} s")
+        self._faults.append((machine, stage.now_s, stage.now_s + seconds))
+
+        def end() -> None:
+            stage.stirred_s = stage.now_s
+            repair()
+
+        stage.after(seconds, end)
+
+    def _may_lose_data(self) -> bool:
+        """Allow one server to lose data. Allow the next only after the cluster has restored all its replicas."""
+        if len(self._world.nodes) < FOUNDERS:
+            return False
+        if self._has_lost_data and (not self.are_calm() or self._fleet.health().problems):
+            return False
+        self._has_lost_data = True
+        return True
+
+    # --- events
+
+    def kill(self, source: random.Random) -> None:
+        if machine := self._victim(source):
+            self._impair(machine, "is killed, and stays down", source.choice(DURATIONS_S), machine.start)
+            machine.kill("the story")
+
+    def cut_power(self, source: random.Random) -> None:
+        machine = self._victim(source)
+        if machine and (not self._stage.story.is_replicated or self._may_lose_data()):
+            self._impair(machine, "loses power", source.choice((0.05, 0.05, 0.6, 1.5)), machine.start)
+            machine.cut_power("the story")
+            if self._stage.story.is_replicated:
+                self._stage.reach("log tails lost")
+
+    def wipe_disk(self, source: random.Random) -> None:
+        machine = self._victim(source)
+        if machine and self._may_lose_data():
+            self._impair(machine, "loses its disk, and stays down", source.choice((0.05, 0.6)), machine.start)
+            machine.kill("the story")
+            machine.mount()
+            self._faults.append((machine, self._stage.now_s, self._stage.now_s + DURATIONS_S[-1]))
+            self._stage.reach("disks wiped")
+
+    def freeze(self, source: random.Random) -> None:
+        if machine := self._victim(source):
+            self._impair(machine, "freezes", source.choice(DURATIONS_S), machine.resume)
+            machine.pause()
+
+    def cut_off(self, source: random.Random) -> None:
+        """Cut a server's links to the other servers. The clients still reach it."""
+        if machine := self._victim(source):
+            others = [node for node in self._world.nodes if node != machine.node]
+            links = [link for node in others for link in ((machine.node, node), (node, machine.node))]
+            network = self._world.network
+            self._impair(machine, "is cut off from its peers", source.choice(DURATIONS_S), lambda: network.heal(links))
+            network.cut(links)
+
+    def restart_all(self, source: random.Random) -> None:
+        for machine in self._world.nodes.values():
+            if machine.running:
+                self._impair(machine, "is killed with all others", source.choice((0.05, 0.2, 0.6)), machine.start)
+                machine.kill("the story")
+
+    def snapshot(self, _source: random.Random) -> None:
+        """Compact the logs, so that a replica that lags needs a snapshot."""
+        self._stage.tell("the servers take snapshots")
+        for machine in self._world.nodes.values():
+            if machine.running:
+                machine.later(0, "", machine.want_snapshots)
