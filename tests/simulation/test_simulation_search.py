@@ -10,7 +10,8 @@ from paramserver.lab.simulation import campaign
 from tests.mutations import catalogue
 from tests.simulation import search
 
-NEW_SEEDS = [(kind, seed) for kind in campaign.KINDS for seed in search.new_seeds(kind, search.committed_tree())]
+TREE = search.committed_tree()
+NEW_SEEDS = [(kind, seed) for kind in search.SEEDS_PER_KIND for seed in search.new_seeds(kind, TREE)]
 
 
 @pytest.mark.timeout(900)  # Shrinking repeats the seed many times.
@@ -20,8 +21,12 @@ def test_a_new_seed_passes(kind, seed):
         pytest.fail(explanation, pytrace=False)
 
 
+def test_each_kind_either_gets_new_seeds_or_is_on_trial():
+    assert sorted([*search.SEEDS_PER_KIND, *search.ON_TRIAL]) == sorted(campaign.KINDS)
+
+
 def test_other_files_give_other_seeds():
-    for kind in campaign.KINDS:
+    for kind in search.SEEDS_PER_KIND:
         assert search.new_seeds(kind, "one") == search.new_seeds(kind, "one")
         assert set(search.new_seeds(kind, "one")).isdisjoint(search.new_seeds(kind, "other"))
 

@@ -10,6 +10,7 @@ package builds on `paramserver.consensus.simulation`. Read the modules in this o
 * `elastic`, `counting`, `recipe`, `locks` and `tables` each test one feature.
 * `impaired` tests the servers' policies beside one bad server.
 * `unattended` tests admission, joining, healing, backups and rescues.
+* `stories` and `online` invent stories, about membership and about an online service.
 """
 
 from paramserver.lab.simulation.training import run_seed

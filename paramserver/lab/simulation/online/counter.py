@@ -48,7 +48,7 @@ def declaration(story: Story) -> dict[str, Any]:
     return arguments
 
 
-def redeclaration(story: Story, spec: ModelSpec, table: str, **hyperparameters: float) -> dict[str, Any]:
+def redeclaration(story: Story, spec: ModelSpec, table: str, **hyperparameters: Any) -> dict[str, Any]:
     """Return the arguments of `Client.model` for the existing model, with other hyperparameters for one table."""
     tables = tables_of(spec)
     tables[table] = replace(tables[table], optimizer=replace(tables[table].optimizer, **hyperparameters))

@@ -113,7 +113,7 @@ class Ledger:
     def check(self, read: Read) -> None:
         """Raise `Violated` unless the read is right, and record what it has shown."""
         for name, changes in read.changes.items():
-            shown = changes.any(axis=1)
+            shown = np.count_nonzero(changes, axis=1) > 0
             self._check_order(read, name, shown)
             self._check_values(read, name, shown)
             self._check_age(read, name, shown)

@@ -10,11 +10,12 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 
 import paramserver
-from paramserver.admin import backup, backup_folder
+from paramserver.admin import backup, backup_checks, backup_folder
 from paramserver.admin.backup_folder import BackupError
 from paramserver.admin.requests import AdminError
 from paramserver.consensus.simulation.errors import Violated
@@ -90,14 +91,18 @@ class Operators:
         try:
             with self._stage.client("operator") as client:
                 if copy.path.is_dir():
-                    manifest, report = backup_folder.read(copy.path), TracedProgress(self._stage.world)
-                    admin = self._admin(client)
-                    backup.restore(client, admin, copy.path, manifest, timeout_s=COMMAND_TIMEOUT_S, report=report)
+                    self._restore_backup(client, copy.path)
                 else:
                     client.load(copy.path, timeout=COMMAND_TIMEOUT_S)
         except FAILURES as error:
             raise Violated(f"a copy cannot be restored: {error}") from None
         self._stage.reach("copies restored")
+
+    def _restore_backup(self, client: SimulatedClient, path: Path) -> None:
+        manifest, report = backup_folder.read(path), TracedProgress(self._stage.world)
+        done = backup.restore(client, self._admin(client), path, manifest, timeout_s=COMMAND_TIMEOUT_S, report=report)
+        if done.failed:
+            raise done.failed[NAME]
 
     # --- copies
 
@@ -117,7 +122,10 @@ class Operators:
             report = TracedProgress(self._stage.world)
             with backup_folder.open_new(copy.path) as to:
                 backup.create(client, self._admin(client), to, timeout_s=COMMAND_TIMEOUT_S, report=report)
-            backup_folder.check(copy.path, backup_folder.read(copy.path), lambda _done, _total: None)
+            try:
+                backup_checks.check(copy.path, backup_folder.read(copy.path), lambda _done, _total: None)
+            except BackupError as error:
+                raise Violated(f"a new backup cannot be verified: {error}") from None
             self.copies.append(copy)
 
         self._start(f"creates and verifies {copy.path.name}", "backups verified", work)
@@ -150,16 +158,13 @@ class Operators:
     def change_table_rate(self, source: random.Random) -> None:
         self._change(source.choice((counter.SEEN, counter.SEEN, SUMS)), source, learning_rate=source.choice(FACTORS))
 
-    def _change(self, table: str, source: random.Random, **hyperparameters: float) -> None:
+    def _change(self, table: str, source: random.Random, **hyperparameters: Any) -> None:
         change = paramserver.Change(name=f"change {source.randrange(1 << 30)}")
 
         def work(client: SimulatedClient) -> None:
             with self._job.stopped():
                 spec = client.describe(NAME).spec
                 arguments = counter.redeclaration(self._stage.story, spec, table, **hyperparameters)
-                if table == counter.SEEN and not spec.tensors:
-                    # This table's rate is the model's rate, so the change may replace a rate that was set.
-                    self._ledger.begin_setting(1.0)
                 client.model(NAME, **arguments, change=change, timeout=COMMAND_TIMEOUT_S)
 
         self._start(f"stops the job and sets {hyperparameters} for {table}", "changes applied", work)

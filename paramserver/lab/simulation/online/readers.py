@@ -45,13 +45,13 @@ def read(stage: Stage, model: Model, name: str, level: Level, *, dense: bool, ti
         changes=counter.changes_in(result),
         began_s=began_s,
         ended_s=stage.now_s,
-        age_ms=_promised_age_ms(name, level, result.age_ms),
+        age_ms=promised_age_ms(name, level, result.age_ms),
     )
     stage.ledger.check(done)
     return done
 
 
-def _promised_age_ms(name: str, level: Level, stated_ms: float) -> float:
+def promised_age_ms(name: str, level: Level, stated_ms: float) -> float:
     if level is Level.ANY:
         return math.inf
     if level is Level.LINEARIZABLE:

@@ -11,6 +11,7 @@ from paramserver.lab.simulation.stories.truth import Volume
 from paramserver.lab.simulation.unattended.machines import Machine
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 from paramserver.lab.simulation.unattended.scenario import HEAL_AFTER_S
+from paramserver.lab.simulation.waivers import waive
 from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
 from paramserver.server.catalogue.state import NodeState
 
@@ -39,6 +40,7 @@ class Ending:
             self._heal(key)
         else:
             stage.counts["majorities destroyed"] += 1
+            waive(stage.counts, "progress, because the story destroyed a majority")
 
     def _can_heal(self, key: bytes) -> bool:
         """A cluster without a model may have given way to another, and a contested directory may still be rejected."""

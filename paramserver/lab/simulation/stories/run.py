@@ -19,6 +19,7 @@ from paramserver.lab.simulation.stories.people import People
 from paramserver.lab.simulation.stories.stage import Stage
 from paramserver.lab.simulation.stories.truth import RolledBack
 from paramserver.lab.simulation.unattended.programs import Program, sleep
+from paramserver.lab.simulation.waivers import waive
 from paramserver.worker.transport.retry import JITTER
 
 WATCH_US = 100 * MS
@@ -78,6 +79,7 @@ class _Performance:
             error = error.__cause__
         if isinstance(error, RolledBack):
             self._stage.counts["rollbacks"] += 1
+            waive(self._stage.counts, "the rest of the story, because no running server could recognize a copy")
             return ""
         return f"{type(error).__name__}: {error}"
 

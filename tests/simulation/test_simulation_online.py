@@ -1,0 +1,101 @@
+"""The stories of an online service are repeatable, can fail each of their checks, and shrink to a short script.
+
+These tests play short written stories. Random ones join `test_simulation_search.py` once they have left their trial.
+"""
+
+from collections import Counter
+from dataclasses import replace
+
+import pytest
+
+from paramserver.admin import backup
+from paramserver.lab.simulation import campaign
+from paramserver.lab.simulation.online import counter, readers
+from paramserver.lab.simulation.online.events import COPIES_MAX, Event, Kind, Level, Reader, Story, draw_story
+from paramserver.lab.simulation.online.run import run_online_case
+from paramserver.lab.simulation.online.shrinking import shrink_online_story
+from paramserver.lab.simulation.online.workers import Worker
+from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.model.model import Model
+from paramserver.worker.errors import CheckpointError, DeadlineExceeded, FailedPrecondition
+
+CASE = replace(campaign.draw_case(0, kind=campaign.ONLINE), nodes=1, groups=1)
+
+
+def story(*kinds, pause_s=0.2, **traits):
+    return Story(events=tuple(Event(kind, salt, pause_s) for salt, kind in enumerate(kinds)), **traits)
+
+
+def raising(error):
+    def fail(*_args, **_options):
+        raise error
+
+    return fail
+
+
+def test_the_generator_draws_every_event_with_every_other_and_in_every_mode():
+    stories = [draw_story(seed) for seed in range(3000)]
+    kinds = [{event.kind for event in one.events} for one in stories]
+    assert len({(first, second) for drawn in kinds for first in drawn for second in drawn}) == len(Kind) ** 2
+    modes = {(one.mode, event.kind) for one in stories for event in one.events}
+    assert len(modes) == len(counter.MODES) * len(Kind)
+    assert {level for one in stories for reader in one.readers for level in reader.levels} == set(Level)
+    counts = [Counter(event.kind for event in one.events) for one in stories]
+    assert max(one[Kind.SAVE] + one[Kind.BACK_UP] for one in counts) == COPIES_MAX
+
+
+def test_a_story_is_repeatable_across_a_restore():
+    events = (Kind.KILL_WORKER, Kind.BACK_UP, Kind.RESTORE, Kind.SET_RATE)
+    told = story(*events, readers=(Reader((Level.LINEARIZABLE,)),), has_dense=True)
+    first, second = (run_online_case(CASE, told) for _ in range(2))
+    first.raise_if_failed()
+    assert (first.counts["copies restored"], first.counts["rates set"]) == (1, 1)
+    assert (first.trace_hash, first.plan) == (second.trace_hash, second.plan)
+
+
+def test_a_batch_that_is_pushed_again_fails_the_story(monkeypatch):
+    monkeypatch.setattr(Model, "position", None)
+    assert "an event counts more than once" in run_online_case(CASE, story(Kind.ADD_PARTITION)).failure
+
+
+def test_events_that_no_worker_reads_fail_the_story(monkeypatch):
+    monkeypatch.setattr(Worker, "_sizes", lambda self: {0: len(self._stage.stream.partitions[0])})
+    assert "an event never counts" in run_online_case(CASE, story()).failure
+
+
+def test_a_rate_that_is_not_applied_fails_the_story(monkeypatch):
+    monkeypatch.setattr(Model, "set_learning_rate", lambda *_: 0)
+    assert "rates: " in run_online_case(CASE, story(Kind.SET_RATE)).failure
+
+
+@pytest.mark.parametrize(("kind", "owner", "name"), [(Kind.SAVE, Client, "load"), (Kind.BACK_UP, backup, "restore")])
+def test_a_copy_that_cannot_be_restored_fails_the_story(monkeypatch, kind, owner, name):
+    monkeypatch.setattr(owner, name, raising(CheckpointError("a row is not finite")))
+    assert "a copy cannot be restored: a row is not finite" in run_online_case(CASE, story(kind)).failure
+
+
+@pytest.mark.parametrize(
+    ("error", "check"), [(FailedPrecondition("replaced"), "a reader ends"), (DeadlineExceeded("silent"), "failover")]
+)
+def test_a_reader_that_gets_no_rows_from_a_healthy_server_fails_the_story(monkeypatch, error, check):
+    monkeypatch.setattr(readers, "read", raising(error))
+    told = story(Kind.PAUSE_DATA, pause_s=3, readers=(Reader((Level.STALE,)),))
+    assert run_online_case(CASE, told).failure.startswith(f"Violated: {check}")
+
+
+def test_the_summary_counts_the_waivers():
+    told = story(Kind.RESTART_ALL, pause_s=1, readers=(Reader((Level.STALE,), 0.1),))
+    report, totals = run_online_case(CASE, told), campaign.Totals()
+    report.raise_if_failed()
+    totals.add(report, kind=campaign.ONLINE)
+    failed_reads = report.counts["reads that fail"]
+    assert totals.as_json(1)["waived"] == {"failover, because several servers were impaired": failed_reads}
+
+
+def test_a_failing_story_shrinks_to_the_event_that_it_needs(monkeypatch):
+    monkeypatch.setattr(Model, "set_learning_rate", lambda *_: 0)
+    events = (Kind.ADD_PARTITION, Kind.SET_RATE, Kind.EDIT_ROW)
+    told = story(*events, pause_s=0, readers=(Reader((Level.LINEARIZABLE,)),), ranks=2)
+    shrunk = shrink_online_story(CASE, run_online_case(CASE, told), told).report
+    assert (shrunk.ok, shrunk.faults, shrunk.plan[0]) == (False, {"set_rate": 1}, "a story with mode asp, ranks=1")
+    assert "an operator sets" in shrunk.plan[1]
