@@ -7,6 +7,6 @@ independent events that hit the workers, the servers, the model and the data. Th
 * `events` draws a story, `run` plays it, and `shrinking` removes what a failure does not need.
 * `stage` holds one cluster and its client processes. A restore continues the story on a new stage.
 * `data` has the stream, and `counter` the model that counts it.
-* `workers`, `readers`, `servers` and `operators` carry out the events.
+* `workers` and `readers` are the clients. `job`, `servers`, `operators` and `producer` carry out the events.
 * `ledger` records what was pushed and acknowledged, and checks every read. `rates` tracks the learning rates.
 """

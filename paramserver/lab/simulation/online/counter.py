@@ -48,11 +48,13 @@ def declaration(story: Story) -> dict[str, Any]:
     return arguments
 
 
-def redeclaration(story: Story, spec: ModelSpec, table: str, **hyperparameters: Any) -> dict[str, Any]:
-    """Return the arguments of `Client.model` for the existing model, with other hyperparameters for one table."""
-    tables = tables_of(spec)
-    tables[table] = replace(tables[table], optimizer=replace(tables[table].optimizer, **hyperparameters))
-    return declaration(story) | {"tables": tables}
+def redeclaration(story: Story, spec: ModelSpec) -> dict[str, Any]:
+    """Return the arguments of `Client.model` that describe the model after its changes so far."""
+    return declaration(story) | {"tables": tables_of(spec), "ranks": spec.ranks}
+
+
+def retuned(table: TableSpec, **hyperparameters: Any) -> TableSpec:
+    return replace(table, optimizer=replace(table.optimizer, **hyperparameters))
 
 
 def tables_of(spec: ModelSpec) -> dict[str, TableSpec]:

@@ -26,6 +26,8 @@ class Kind(Enum):
     FREEZE_WORKER = auto()
     OVERLAP_PUSHES = auto()
     BAD_EVENT = auto()
+    SWITCH_TO_STREAM = auto()
+    RESIZE = auto()
     KILL_SERVER = auto()
     CUT_POWER = auto()
     FREEZE_SERVER = auto()
@@ -84,6 +86,8 @@ class Story:
     readers: tuple[Reader, ...] = ()
     mode: str = "asp"
     ranks: int = 1
+    uses_stream: bool = False
+    """Whether the workers use `Model.stream` from the start."""
     has_dense: bool = False
     """Whether the model has a dense tensor besides its tables."""
     is_large: bool = False
@@ -93,6 +97,7 @@ class Story:
 
     def describe(self) -> list[str]:
         traits = {
+            "model.stream": self.uses_stream,
             "a dense tensor": self.has_dense,
             "large tables": self.is_large,
             "durability replicated": self.is_replicated,
@@ -103,7 +108,8 @@ class Story:
 
 
 THEMES = (
-    (Kind.KILL_WORKER,),
+    (Kind.KILL_WORKER, Kind.KILL_WORKER, Kind.SWITCH_TO_STREAM),
+    (Kind.RESIZE, Kind.ADD_PARTITION),
     (Kind.FREEZE_WORKER,),
     (Kind.OVERLAP_PUSHES, Kind.BAD_EVENT),
     (Kind.KILL_SERVER, Kind.FREEZE_SERVER),
@@ -134,17 +140,12 @@ def draw_online_case(seed: int, *, nodes: int | None = None) -> Case:
 def draw_story(seed: int) -> Story:
     source = stream(seed, "online story")
     kinds = [kind for theme in source.sample(THEMES, source.randint(2, 3)) for kind in theme]
-    events, readers = _draw_events(source, kinds), _draw_readers(source)
-    chance = stream(seed, "online readers").random()
-    if chance > WITH_READERS:
-        readers = ()
-    elif chance < WITH_IMPATIENT_READERS and Kind.FREEZE_SERVER in kinds:
-        readers = (Reader((Level.STALE,), 0.1), Reader((Level.STALE,), 0.3))
     return Story(
-        events=events,
-        readers=readers,
+        events=_draw_events(source, kinds),
+        readers=_draw_readers(source, kinds),
         mode=source.choice(("asp", "asp", "ssp", "bsp")),
         ranks=source.choice((1, 2, 2, 3)),
+        uses_stream=source.random() < 0.4,
         has_dense=source.random() < 0.5,
         is_large=source.random() < 0.6,
         is_replicated=Kind.CUT_POWER in kinds and source.random() < 0.7,
@@ -160,7 +161,12 @@ def _draw_events(source: random.Random, kinds: list[Kind]) -> tuple[Event, ...]:
     return tuple(events)
 
 
-def _draw_readers(source: random.Random) -> tuple[Reader, ...]:
+def _draw_readers(source: random.Random, kinds: list[Kind]) -> tuple[Reader, ...]:
+    chance = source.random()
+    if chance > WITH_READERS:
+        return ()
+    if chance < WITH_IMPATIENT_READERS and Kind.FREEZE_SERVER in kinds:
+        return Reader((Level.STALE,), 0.1), Reader((Level.STALE,), 0.3)
     strict = Reader((Level.LINEARIZABLE,), source.choice((0.3, 2)))
     choices = [*((level,) for level in Level), tuple(Level)]
     return strict, *(Reader(levels, source.choice((0.1, 0.3, 2))) for levels in source.sample(choices, 2))

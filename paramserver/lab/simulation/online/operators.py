@@ -21,9 +21,9 @@ from paramserver.admin.requests import AdminError
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.lab.simulation.online import counter
 from paramserver.lab.simulation.online.counter import NAME, ROWS_TO_DELETE, ROWS_TO_WRITE, SUMS
+from paramserver.lab.simulation.online.job import Job
 from paramserver.lab.simulation.online.ledger import Ledger, Moment
 from paramserver.lab.simulation.online.stage import Stage
-from paramserver.lab.simulation.online.workers import Job
 from paramserver.lab.simulation.unattended.clients import SimulatedAdmin, SimulatedClient, TracedProgress
 from paramserver.lab.simulation.unattended.programs import Program
 from paramserver.v1 import paramserver_pb2 as pb
@@ -32,6 +32,9 @@ from paramserver.worker.errors import ParameterServerError, ProtocolError
 COMMAND_TIMEOUT_S = 6.0
 FAILURES = (ParameterServerError, AdminError, BackupError)
 FACTORS = (0.0625, 0.25, 4.0)
+RANKS_MAX = 4
+KILL_SHARE = 0.4
+"""How often a command that needs an idle model kills the workers, which may leave half a push."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -72,6 +75,17 @@ class Operators:
 
         stage.tell(f"an operator {what}")
         self._commands.append(stage.begin(f"the command that {what}", run))
+
+    def _start_without_job(
+        self, what: str, state: str, work: Callable[[SimulatedClient], object], source: random.Random
+    ) -> None:
+        kill = source.random() < KILL_SHARE
+
+        def while_stopped(client: SimulatedClient) -> None:
+            with self._job.stopped(kill=kill):
+                work(client)
+
+        self._start(f"{'kills' if kill else 'stops'} the job and {what}", state, while_stopped)
 
     def _admin(self, client: SimulatedClient) -> SimulatedAdmin:
         admin = SimulatedAdmin(client, list(client.nodes.values()))
@@ -145,12 +159,22 @@ class Operators:
 
         self._start(f"grows {table}", "tables grown", work)
 
-    def divide(self, _source: random.Random) -> None:
+    def divide(self, source: random.Random) -> None:
         def work(client: SimulatedClient) -> None:
-            with self._job.stopped():
-                client.divide(NAME, timeout=COMMAND_TIMEOUT_S)
+            client.divide(NAME, timeout=COMMAND_TIMEOUT_S)
 
-        self._start("stops the job and divides the model", "models divided", work)
+        self._start_without_job("divides the model", "models divided", work, source)
+
+    def resize(self, source: random.Random) -> None:
+        """Only `Model.stream` can continue with another number of workers, so the job switches to it."""
+        ranks = source.randint(1, RANKS_MAX)
+        self._job.switch_to_stream(source)
+
+        def work(client: SimulatedClient) -> None:
+            arguments = counter.redeclaration(self._stage.story, client.describe(NAME).spec) | {"ranks": ranks}
+            client.model(NAME, **arguments, change=paramserver.Change(ranks=ranks), timeout=COMMAND_TIMEOUT_S)
+
+        self._start_without_job(f"sets ranks={ranks}", "jobs resized", work, source)
 
     def change_l1(self, source: random.Random) -> None:
         self._change(counter.SCORES, source, l1=float(source.randint(1, 100)))
@@ -162,12 +186,11 @@ class Operators:
         change = paramserver.Change(name=f"change {source.randrange(1 << 30)}")
 
         def work(client: SimulatedClient) -> None:
-            with self._job.stopped():
-                spec = client.describe(NAME).spec
-                arguments = counter.redeclaration(self._stage.story, spec, table, **hyperparameters)
-                client.model(NAME, **arguments, change=change, timeout=COMMAND_TIMEOUT_S)
+            arguments = counter.redeclaration(self._stage.story, client.describe(NAME).spec)
+            arguments["tables"][table] = counter.retuned(arguments["tables"][table], **hyperparameters)
+            client.model(NAME, **arguments, change=change, timeout=COMMAND_TIMEOUT_S)
 
-        self._start(f"stops the job and sets {hyperparameters} for {table}", "changes applied", work)
+        self._start_without_job(f"sets {hyperparameters} for {table}", "changes applied", work, source)
 
     def set_rate(self, source: random.Random) -> None:
         factor = source.choice(FACTORS)

@@ -21,12 +21,12 @@ from paramserver.consensus.simulation.report import Report
 from paramserver.lab.simulation.online import counter, readers
 from paramserver.lab.simulation.online.data import Stream
 from paramserver.lab.simulation.online.events import Event, Kind, Level, Story, draw_story
+from paramserver.lab.simulation.online.job import Job
 from paramserver.lab.simulation.online.ledger import Ledger
 from paramserver.lab.simulation.online.operators import Copy, Operators
 from paramserver.lab.simulation.online.producer import RUSH_S, Producer
 from paramserver.lab.simulation.online.servers import Servers
 from paramserver.lab.simulation.online.stage import TIMEOUT_S, Plot, Stage
-from paramserver.lab.simulation.online.workers import Job
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.errors import DeadlineExceeded, Unavailable
@@ -43,6 +43,7 @@ ONLINE_STATES = (
     *("models in several groups", "interrupted pushes repeated", "bad batches rejected", "reads that fail"),
     *("log tails lost", "disks wiped", "snapshots sent", "drains accepted", "rows edited", "rates set"),
     *("checkpoints saved", "backups verified", "copies restored", "tables grown", "models divided", "changes applied"),
+    "jobs resized",
 )
 """The counters that a sweep must reach."""
 
@@ -51,7 +52,7 @@ def run_online_case(case: Case, story: Story | None = None) -> Report:
     """Play a story, or else the seed's own. The report's plan tells what happened."""
     story = story or draw_story(case.seed)
     with tempfile.TemporaryDirectory(prefix="paramserver-sim-") as directory:
-        plot = Plot(story, Stream(partitions=story.ranks + 1), Path(directory))
+        plot = Plot(story, Stream(partitions=story.ranks + 1), Path(directory), story.uses_stream)
         events, copies = deque(story.events), list[Copy]()
         report = _Act(case, plot, events, copies, None).run()
         while report.ok and copies:
@@ -157,6 +158,8 @@ class _Act:
             Kind.KILL_WORKER: job.kill_worker,
             Kind.FREEZE_WORKER: job.freeze_worker,
             Kind.OVERLAP_PUSHES: job.overlap_pushes,
+            Kind.SWITCH_TO_STREAM: job.switch_to_stream,
+            Kind.RESIZE: operators.resize,
             Kind.KILL_SERVER: servers.kill,
             Kind.CUT_POWER: servers.cut_power,
             Kind.FREEZE_SERVER: servers.freeze,
@@ -215,6 +218,6 @@ class _Act:
         for dense in (False, True) if stage.story.has_dense else (False,):
             read = readers.read(stage, model, "the auditor", Level.LINEARIZABLE, dense=dense, timeout_s=TIMEOUT_S)
             for name, changes in read.changes.items():
-                if events := [event for event in stage.stream.good() if not changes[event].any()]:
+                if events := [event for event in stage.stream.due() if not changes[event].any()]:
                     return f"{name} lacks the events {events}"
         return ""

@@ -44,6 +44,7 @@ def _simpler(story: Story) -> Iterator[Story]:
         yield replace(story, readers=readers[:at] + readers[at + 1 :])
     plainer = (
         replace(story, ranks=1),
+        replace(story, uses_stream=False),
         replace(story, has_dense=False),
         replace(story, is_large=False),
         replace(story, is_replicated=False),

@@ -33,12 +33,15 @@ class Plot:
     story: Story
     stream: Stream
     root: Path
+    uses_stream: bool
+    """Whether new workers use `Model.stream`. Otherwise they pass their own positions."""
     script: list[str] = field(default_factory=list)
     """What has happened, for a person to read."""
 
 
 class Stage:
     def __init__(self, case: Case, plot: Plot, ledger: Ledger) -> None:
+        self.plot = plot
         self.story, self.stream, self.root = plot.story, plot.stream, plot.root
         self.ledger = ledger
         self.world = World(case, founders=min(case.nodes, FOUNDERS))
@@ -48,7 +51,6 @@ class Stage:
             machine.config = replace(machine.config, lease_ms=LEASE_MS, durability=durability)
         self.stirred_s = 0.0
         """When the last event began or ended. Readers look more often after that."""
-        self._script = plot.script
         self._programs: list[Program] = []
         self._clients: list[SimulatedClient] = []
 
@@ -58,7 +60,7 @@ class Stage:
 
     def tell(self, line: str) -> None:
         line = line.replace(f"{self.root}/", "")
-        self._script.append(f"{self.now_s:6.2f} s  {line}")
+        self.plot.script.append(f"{self.now_s:6.2f} s  {line}")
         self.world.trace.add("story", line)
 
     def reach(self, state: str) -> None:

@@ -1,4 +1,4 @@
-"""The workers that count the stream, and the launcher that restarts them.
+"""The workers that count the stream, with their own loop over positions or with `Model.stream`.
 
 A worker exits after any error, and its successor continues from the stored position. The counts must be exact anyway.
 """
@@ -7,12 +7,11 @@ from __future__ import annotations
 
 import contextlib
 import math
-import random
-from collections.abc import Iterator
+from dataclasses import dataclass
 
 from paramserver.consensus.simulation.schedule import stream
 from paramserver.lab.simulation.online import counter
-from paramserver.lab.simulation.online.data import Offsets
+from paramserver.lab.simulation.online.data import Offsets, StreamSource
 from paramserver.lab.simulation.online.ledger import Read
 from paramserver.lab.simulation.online.stage import LEASE_MS, Stage
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
@@ -24,81 +23,30 @@ from paramserver.worker.types.tensors import Pushed
 POLL_S, RESTART_S = 0.02, 0.25
 BATCH_MAX = 6
 """The most events that a batch takes from one partition."""
+BATCH_WAIT_S = 0.15
 LOOKUP_SHARE = 0.2
 """The share of batches before which a worker looks up rows."""
 
 
-class Job:
-    """Keeps one worker running for each rank."""
+@dataclass
+class Peers:
+    """What the workers of one job know of each other."""
 
-    def __init__(self, stage: Stage) -> None:
-        self._stage = stage
-        self._current: dict[int, Worker] = {}
-        self._holds = 0
-        self._frozen_until_s = 0.0
-        self.highest_step = -1
-        """The highest step that a worker has begun. Except in ASP, the others follow it even without events."""
+    ranks: int
+    """The number of ranks that the model had when a worker last opened it."""
+    highest_step: int = -1
+    """The highest step that a worker has begun. Except in ASP, the others follow it even without events."""
 
-    def supervise(self) -> None:
-        for rank in range(self._stage.story.ranks):
-            if not self._holds and (rank not in self._current or self._current[rank].has_ended):
-                self._current[rank] = Worker(self._stage, self, rank)
-        self._stage.after(RESTART_S, self.supervise)
 
-    def is_calm(self) -> bool:
-        return self._stage.now_s > self._frozen_until_s
-
-    @contextlib.contextmanager
-    def stopped(self) -> Iterator[None]:
-        """Let the workers finish their pushes and exit, and start none meanwhile."""
-        self._holds += 1
-        for worker in self._current.values():
-            worker.batches_left = 0
-        wait_until(lambda: all(worker.has_ended for worker in self._current.values()), 5, POLL_S)
-        try:
-            yield
-        finally:
-            self._holds -= 1
-
-    def _victim(self, source: random.Random) -> Worker | None:
-        running = [one for one in self._current.values() if not one.has_ended and not one.client.is_frozen]
-        return source.choice(running) if running else None
-
-    # --- events
-
-    def kill_worker(self, source: random.Random) -> None:
-        if worker := self._victim(source):
-            self._stage.tell(f"the worker of rank {worker.rank} is killed")
-            worker.kill()
-
-    def freeze_worker(self, source: random.Random) -> None:
-        """Freeze a worker beyond its lease. A successor may take its rank, and may leave again before it returns."""
-        if (worker := self._victim(source)) is None:
-            return
-        seconds = LEASE_MS / 1000 + source.choice((0.5, 1, 1.5))
-        self._stage.tell(f"the worker of rank {worker.rank} freezes for {seconds} s")
-        worker.client.freeze()
-        self._frozen_until_s = max(self._frozen_until_s, self._stage.now_s + seconds)
-        self._stage.after(seconds, worker.client.thaw)
-        batches = source.choice((0, 1, 1, 1, 2, math.inf))
-        if batches == math.inf:
-            self._stage.tell("a successor starts")
-            self._current[worker.rank] = Worker(self._stage, self, worker.rank)
-        elif batches:
-            self._stage.tell(f"a successor starts, which leaves after batch {batches}")
-            Worker(self._stage, self, worker.rank, batches)
-
-    def overlap_pushes(self, source: random.Random) -> None:
-        if worker := self._victim(source):
-            self._stage.tell(f"the worker of rank {worker.rank} begins to read its next batch during each push")
-            worker.overlaps = True
+class _Interrupted(Exception):
+    """Ends a loop over `Model.stream` that waits for events, as Ctrl-C does."""
 
 
 class Worker:
-    """One process, which runs the tutorial's loop. A partition belongs to the rank that it equals modulo the ranks."""
+    """One process. In both loops, partition `p` belongs to rank `p % ranks`."""
 
-    def __init__(self, stage: Stage, job: Job, rank: int, batches: float = math.inf) -> None:
-        self._stage, self._job, self.rank = stage, job, rank
+    def __init__(self, stage: Stage, peers: Peers, rank: int, batches: float = math.inf) -> None:
+        self._stage, self._peers, self.rank = stage, peers, rank
         self.batches_left = batches
         self.overlaps = False
         self.has_ended = False
@@ -138,20 +86,58 @@ class Worker:
         return None
 
     def _count(self, model: Model) -> None:
-        self._job.highest_step = max(self._job.highest_step, model.step - 1)
+        self._peers.ranks = model.spec.ranks
+        self._peers.highest_step = max(self._peers.highest_step, model.step - 1)
         if model.pending_position is not None:
             self._stage.reach("interrupted pushes repeated")
+        if self._stage.plot.uses_stream:
+            with contextlib.suppress(_Interrupted):
+                self._loop_over_stream(model)
+        else:
+            self._loop_over_positions(model)
+        self._finish_push(model)
+
+    # --- the loop of `Model.stream`
+
+    def _loop_over_stream(self, model: Model) -> None:
+        source = StreamSource(self._stage.stream, self._check_is_wanted)
+        for batch in model.stream(source, batch_size=self._random.randint(1, BATCH_MAX), max_wait=BATCH_WAIT_S):
+            self._finish_push(model)
+            self._check_is_wanted()
+            if self.overlaps or self._random.random() < LOOKUP_SHARE:
+                self._look_up(model)
+            try:
+                self._push(model, batch, None)
+            except NonFinite as error:
+                self._stage.waive("counting, because the worker skipped a batch with a bad event")
+                self._stage.stream.skipped.update(batch)
+                batch.skip(error)
+            self.batches_left -= 1
+            if not self.overlaps:
+                self._finish_push(model)
+
+    def _check_is_wanted(self) -> None:
+        if not self._is_wanted():
+            raise _Interrupted
+
+    # --- the loop with `position=`
+
+    def _loop_over_positions(self, model: Model) -> None:
         while self._await_work(model):
             start = model.position or {}
             end = model.pending_position or self._next_end(start)
             if self.overlaps or self._random.random() < LOOKUP_SHARE:
                 self._look_up(model)
             self._finish_push(model)
-            self._push(model, self._stage.stream.between(start, end), end)
+            events = self._stage.stream.between(start, end)
+            try:
+                self._push(model, events, end)
+            except NonFinite:
+                self._stage.reach("bad batches rejected")
+                self._push(model, [event for event in events if event not in self._stage.stream.bad], end)
             self.batches_left -= 1
             if not self.overlaps:
                 self._finish_push(model)
-        self._finish_push(model)
 
     def _await_work(self, model: Model) -> bool:
         """Wait until there is a reason to push, and return False if the worker should exit instead."""
@@ -168,7 +154,7 @@ class Worker:
     def _has_work(self, model: Model) -> bool:
         if model.pending_position is not None:
             return True
-        if self._stage.story.mode != "asp" and model.step <= self._job.highest_step:
+        if self._stage.story.mode != "asp" and model.step <= self._peers.highest_step:
             return True
         start = model.position or {}
         return any(start.get(partition, 0) < size for partition, size in self._sizes().items())
@@ -181,6 +167,8 @@ class Worker:
         most = self._random.randint(1, BATCH_MAX)
         return {partition: min(size, start.get(partition, 0) + most) for partition, size in self._sizes().items()}
 
+    # --- both loops
+
     def _look_up(self, model: Model) -> None:
         began_s = self._stage.now_s
         changes = counter.changes_in(model.tables.lookup({counter.SEEN: counter.KEYS}))
@@ -188,18 +176,13 @@ class Worker:
             Read(reader=self.client.name, changes=changes, began_s=began_s, ended_s=self._stage.now_s)
         )
 
-    def _push(self, model: Model, events: list[int], end: Offsets) -> None:
-        """Push a batch. If the client rejects it, push it again without its bad events."""
+    def _push(self, model: Model, events: list[int], end: Offsets | None) -> None:
+        """Begin to push a batch. Raises `NonFinite` if it has a bad event."""
         data = self._stage.stream
         good = [event for event in events if event not in data.bad]
-        self._job.highest_step = max(self._job.highest_step, model.step)
+        self._peers.highest_step = max(self._peers.highest_step, model.step)
         self._stage.ledger.offer(good, counter.declared_rates(model.spec), model.step)
-        try:
-            pushed = model.push(**counter.gradients(model.spec, data, events), position=end)
-        except NonFinite:
-            self._stage.reach("bad batches rejected")
-            pushed = model.push(**counter.gradients(model.spec, data, good), position=end)
-        self._in_flight = pushed, good
+        self._in_flight = model.push(**counter.gradients(model.spec, data, events), position=end), good
 
     def _finish_push(self, model: Model) -> None:
         if self._in_flight is not None:
