@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: 773804ca55165ba6c43783b3a138a0443f9a1c1c2b472bc8fe2405cdabd38c6d
+# chart: 5475923ab7a5293143a9730b83bd05732b501b69c356c9ef0106fcc42b293cf6
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.

@@ -390,7 +390,7 @@ class ReadResult:
 
 
 class ReplicaReport(NamedTuple):
-    """What a replica contributes to a quorum read. consensus/core/quorum_read.py has the rule that judges it."""
+    """What a replica contributes to a quorum read. paramserver/wire/quorum_read.py has the rule that judges it."""
 
     group: GroupId
     replica: ReplicaId

@@ -28,6 +28,7 @@ from typing import NamedTuple
 import numpy as np
 
 from paramserver.numerics.tables.keys import HASH, Hashes
+from paramserver.wire.quorum_read import ReplicaReport
 
 EXACT, LINEARIZABLE, QUORUM = 1, 2, 4
 """The flags of a request. `EXACT` asks for the given version instead of at least that version. `LINEARIZABLE` makes
@@ -40,7 +41,7 @@ ROWS_BYTES_MAX = 32 << 20
 STREAM_ROWS_BYTES_MAX = 256 << 10
 """The limit of a response that is sent on the gRPC stream, because the connection has no lane."""
 DECLINED = struct.pack("<Q", WORD)
-REPORT_WORDS = 7
+REPORT_WORDS = len(ReplicaReport._fields)
 
 _REQUEST_HEAD = struct.Struct("<7Q")
 _RESPONSE_HEAD_WORDS = 3

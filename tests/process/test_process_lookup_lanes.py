@@ -1,4 +1,4 @@
-"""Lookups on data connections (lanes) that stay open, against real servers."""
+"""Lookups on prepared connections, against real servers."""
 
 import asyncio
 from collections import Counter
@@ -13,9 +13,10 @@ from paramserver.admin import certificates
 from paramserver.admin.status import reached
 from paramserver.lab.chaos import asynchronous
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
-from paramserver.worker.tables import lane_lookups
+from paramserver.wire.prepared import decode_request
+from paramserver.worker.tables import prepared_lookups
 from paramserver.worker.tables.lookup import RowReader
-from paramserver.worker.transport.lane_lookup_client import LookupLane
+from paramserver.worker.transport.prepared_links import LaneLink
 from tests.process import tls_helpers
 from tests.process.small import SMALL
 from tests.process.tables_helpers import ones, opened, table
@@ -39,10 +40,16 @@ def client(cluster):
 
 @pytest.fixture
 def sent(monkeypatch):
-    """The server of each request that this process sends on a lane, or "gRPC". No lane times out."""
-    requests, send, ask = [], LookupLane.send, RowReader._ask
-    monkeypatch.setattr(lane_lookups, "SILENCE_S", 60)
-    monkeypatch.setattr(LookupLane, "send", lambda lane, payload: requests.append(lane.address) or send(lane, payload))
+    """The server of each request for rows that this process sends on a lane, or "gRPC". No lane times out."""
+    requests, begin, ask = [], LaneLink._begin, RowReader._ask
+
+    def noted(link, request, response_bytes):
+        if decode_request(request).wanted:
+            requests.append(link.address)
+        return begin(link, request, response_bytes)
+
+    monkeypatch.setattr(prepared_lookups, "SILENCE_S", 60)
+    monkeypatch.setattr(LaneLink, "_begin", noted)
     monkeypatch.setattr(RowReader, "_ask", lambda *arguments: requests.append("gRPC") or ask(*arguments))
     return requests
 
@@ -64,10 +71,8 @@ def trained(client, name):
     return client.model(name).tables["ids"]
 
 
-@pytest.mark.parametrize("first_keys", [FEW_KEYS, MANY_KEYS], ids=["event loop", "threads"])
-def test_lane_serves_every_size_whichever_lookup_opened_it(first_keys, cluster, client, sent):
-    """The first lookup's size decides how the server serves the lane. Both ways return the same rows as a gRPC call."""
-    ids = opened(client, name := f"sizes-{len(first_keys)}", tables={"ids": table(dim=32)}, ranks=1).tables["ids"]
+def test_lanes_return_the_same_rows_as_grpc_for_every_size(cluster, client, sent):
+    ids = opened(client, name := "sizes", tables={"ids": table(dim=32)}, ranks=1).tables["ids"]
     with paramserver.connect(cluster.endpoints, timeout=100, transport="grpc") as plain:
         expected = plain.model(name).tables["ids"].lookup(MANY_KEYS)
 
@@ -76,7 +81,7 @@ def test_lane_serves_every_size_whichever_lookup_opened_it(first_keys, cluster, 
         np.testing.assert_array_equal(ids.lookup(keys), expected[keys])
         return "gRPC" not in sent
 
-    wait_for(lambda: all(map(served_on_lanes, (first_keys, FEW_KEYS, MANY_KEYS, FEW_KEYS))), "lanes", 60)
+    wait_for(lambda: all(map(served_on_lanes, (FEW_KEYS, MANY_KEYS, FEW_KEYS[::-1] // 2))), "lanes", 60)
 
 
 def test_a_reader_asks_one_server_for_all_parts_at_every_consistency(client, sent):
@@ -194,7 +199,7 @@ def test_a_reader_leaves_a_paused_server_and_sees_the_newest_rows(cluster, clien
     ids = client.model("paused").tables["ids"]
     costs_one_request(sent, lambda: ids.lookup(FEW_KEYS))
     (node,) = (node for node, address in cluster.addresses.items() if address in sent)
-    monkeypatch.setattr(lane_lookups, "SILENCE_S", 0.5)
+    monkeypatch.setattr(prepared_lookups, "SILENCE_S", 0.5)
     cluster.pause(node)
     try:
         model.push({"w": np.zeros(3)}, rows=ones(FEW_KEYS)).result()

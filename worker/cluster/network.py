@@ -17,7 +17,7 @@ from typing import Any
 from paramserver.common.errors import Reason, Refusal
 from paramserver.wire.frames import BlockFrame
 from paramserver.worker.cluster.discovery import Cluster
-from paramserver.worker.transport.network import LookupLanes, Method, Network, PushMethod, PushStream
+from paramserver.worker.transport.network import Method, Network, PreparesLookups, PushMethod, PushStream
 
 LOOK_AGAIN_MS = 3000
 """The delay before the client retries the announcement stream of a foreign server."""
@@ -66,10 +66,10 @@ class ClusterNetwork:
         finally:
             await frames.aclose()
 
-    async def lookup_lane(self, address: str, request: Any) -> Any:
-        if not isinstance(self._network, LookupLanes) or self._foreign_at(address):
+    async def prepare_lookups(self, address: str, model: Any) -> Any:
+        if not isinstance(self._network, PreparesLookups) or self._foreign_at(address):
             return None
-        return await self._network.lookup_lane(address, request)
+        return await self._network.prepare_lookups(address, model)
 
     async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
         """Yield the server's announcements.

@@ -72,6 +72,8 @@ class Routes:
         """The reports that the cluster is closed, which all of the client's calls share."""
         self.silent: dict[int, str] = {}
         """For each group, the last address at which a call has timed out."""
+        self.changes = 0
+        """The number of times that a group has had a new leader."""
         self._routes: dict[int, Route] = {}
         self._changed: dict[int, asyncio.Event] = {}
 
@@ -95,6 +97,8 @@ class Routes:
                 return False
             if term == known.term and known.address == address and not known.suspect:
                 return False
+        if known is None or known.address != address:
+            self.changes += 1
         self._routes[group] = Route(group, term, address, node)
         self._tell(group)
         return True

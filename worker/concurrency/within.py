@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Hashable
 from typing import Any, TypeVar
 
-from paramserver.worker.transport.retry import TRANSFERRED, Budget
+from paramserver.worker.transport.retry import BUDGET, TRANSFERRED, Budget
 
 T = TypeVar("T")
 
@@ -15,6 +15,7 @@ async def within(budget: Budget, work: Coroutine[Any, Any, T], why: Callable[[],
     """Return the result of `work`. If `budget` expires first, raise DeadlineExceeded with `why()` as the cause."""
     loop, blocks = asyncio.get_running_loop(), set[Hashable]()
     TRANSFERRED.set(blocks)
+    BUDGET.set(budget)
     timer: asyncio.TimerHandle | None
 
     def check_progress() -> None:

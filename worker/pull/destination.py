@@ -30,6 +30,7 @@ class Target(Protocol):
     versions: tuple[int, ...]
     clocks: tuple[int, ...]
     age_ms: int
+    confirmed: bool
 
 
 class HeldBlocks:
@@ -50,6 +51,7 @@ class HeldWeights:
         self.versions: tuple[int, ...] = ()
         self.clocks: tuple[int, ...] = ()
         self.age_ms = 0
+        self.confirmed = True
         self.out = out
         self._layout = layout
         self._lock = threading.Lock()
@@ -63,7 +65,7 @@ class HeldWeights:
                 for block, values in self.flat.blocks.items():
                     floats(values, out.flat[self._layout.block_slice(block)])
                 out.version, out.versions, out.age_ms = self.version, self.versions, self.age_ms
-                out.clocks = self.clocks
+                out.clocks, out.confirmed = self.clocks, self.confirmed
                 self.flat.blocks = {}
         return out
 

@@ -59,7 +59,12 @@ class NewestPuller:
                     return got | rest
                 if newer_than is not None and newest - 1 <= newer_than:
                     return None
-                return await self._puller.pull(PullTarget(newest - 1), target, blocks)
+                older = await self._puller.pull(PullTarget(newest - 1), target, blocks)
+                # An exact version needs no confirmation, but its choice rests on the first pull.
+                return {
+                    block: one._replace(age_ms=got[block].age_ms, confirmed=got[block].confirmed)
+                    for block, one in older.items()
+                }
             except Gone:
                 continue  # Training has advanced, and the servers no longer keep that version.
 

@@ -7,6 +7,7 @@ The code runs on the client's event loop, and keeps these invariants:
 - A pull of a specific version returns exactly that version of every block.
 - If a replica fails partway, the blocks that it sent are kept, and only the rest are requested again.
 - A replica that is behind, slow, down or missing the version only causes a retry at another replica.
+- No block is older than it was in an earlier result, unless the pull names its version (`floors.py`).
 - A pull raises Gone only after every reachable replica has reported that it no longer keeps the version.
 """
 
@@ -16,7 +17,8 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import NamedTuple
 
 import numpy as np
@@ -35,11 +37,13 @@ from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.errors import ProtocolError
 from paramserver.worker.pull.blocks import ChecksumMismatch, copy_block
+from paramserver.worker.pull.checks import check_state
 from paramserver.worker.pull.destination import HeldBlocks
+from paramserver.worker.pull.floors import Floors
 from paramserver.worker.pull.replicas import ReplicaChooser
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.refusals import to_error, transient
-from paramserver.worker.transport.retry import TIMEOUT_S_MAX, Backoff, BackoffOptions, note_transfer
+from paramserver.worker.transport.retry import BUDGET, TIMEOUT_S_MAX, Backoff, BackoffOptions, note_transfer
 from paramserver.worker.types.consistency import ANY, Consistency
 
 ATTEMPT_TIMEOUT_S = 5.0
@@ -64,6 +68,8 @@ PIECES_A_REPLICA = 2
 """The number of concurrent pieces per replica in one pull. One piece is sent while the next is requested."""
 PIECES_MAX = 64
 """The total number of concurrent pieces in one pull. Each Raft group always gets at least one."""
+PROBE_S = 60.0
+"""The longest time for which a silent server is avoided. Keepalive pings close a dead connection sooner."""
 BACKOFF = BackoffOptions(first_ms=5, most_ms=100)
 
 
@@ -96,6 +102,14 @@ class PullTarget:
     """In an asynchronous model, the ID of the pin to read."""
     current: bool = False
     """Whether to read `part` and the optimizer's scalars without a pin. The caller must verify them with a digest."""
+    unconfirmed: bool = False
+    """Whether the read continues without the confirmation that it wanted, because no replica could give one."""
+
+    def current_s(self, began_s: float, age_ms: int) -> float | None:
+        """Return a time at which the result of a read that began at `began_s` was current, if it was confirmed."""
+        if self.consistency.linearizable:
+            return began_s
+        return began_s - age_ms / 1000 if self.consistency.bounded_ms else None
 
     def fits(self, version: int) -> bool:
         return version == self.version if self.version is not None else version >= self.min_version
@@ -113,6 +127,8 @@ class PulledBlock(NamedTuple):
     fresh: bool = True
     scalars: tuple[float, ...] = ()
     clocks: tuple[int, ...] = ()
+    confirmed: bool = True
+    """False if the read wanted a confirmation and continued without one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +138,27 @@ class _Order:
     want: PullTarget
     target: Values | HeldBlocks
     got: dict[int, PulledBlock]
+
+
+@dataclass(slots=True)
+class _Round:
+    """One round of attempts, in which each replica is asked at most once."""
+
+    gone: dict[str, Refusal]
+    """The replicas that no longer keep the version. All rounds share it."""
+    hurries: bool
+    applied: dict[str, int] = field(default_factory=dict)
+    """In a round without confirmation, the log index that each replica is known to have applied."""
+    asked: set[str] = field(default_factory=set)
+    unconfirmed: dict[str, int] = field(default_factory=dict)
+    """The replicas that could not confirm their state, with the log index that each has applied."""
+    later_ms: list[int] = field(default_factory=list)
+    """The retry delays that replicas requested. The next round begins after the shortest delay."""
+
+    def most_advanced(self, candidates: list[str]) -> list[str]:
+        """Prefer any replica to one that is still replaying its log, or was cut off earlier."""
+        highest = max(self.applied.get(one, -1) for one in candidates)
+        return [one for one in candidates if self.applied.get(one, -1) == highest]
 
 
 class Puller:
@@ -156,6 +193,7 @@ class Puller:
         self._codec = codec
         self._arrived = arrived
         self._replicas = replicas or ReplicaChooser(now_s=lambda: asyncio.get_running_loop().time())
+        self.floors = Floors(self._replicas.now_s)
         self.problems: dict[int, str] = {}
         """The reason for the last failed attempt in each Raft group. An entry is removed on success."""
 
@@ -213,67 +251,108 @@ class Puller:
         """Ask replicas until every block in `missing` was received."""
         backoff = Backoff(BACKOFF, budget=self._routes.retries)
         gone: dict[str, Refusal] = {}
-        asked: set[str] = set()
-        unconfirmed: set[str] = set()
-        # The retry delays that replicas requested. The next round of attempts begins after the shortest delay.
-        later_ms: list[int] = []
         first_round = True
-        while missing:
-            waiting = self._candidates(shard.group, asked)
-            # Every replica has been tried, and some could not confirm that their state is current. This pull is allowed
-            # to fall back to an unconfirmed state, which may be old. But if other replicas were only slow or busy, it
-            # first tries them a second time.
-            if not waiting and unconfirmed and (asked <= unconfirmed or not first_round):
-                await self._piece(shard, missing, replace(order, want=replace(order.want, consistency=ANY)))
+        while True:
+            this = _Round(gone, hurries=first_round)
+            if await self._ask_each(shard, missing, order, this, backoff):
                 return
+            # Some replicas could not confirm that their state is current. This pull is allowed to fall back to an
+            # unconfirmed state, which may be old. But if other replicas were only slow or busy, it first tries them a
+            # second time.
+            if this.unconfirmed and (this.asked <= this.unconfirmed.keys() or not first_round):
+                fallback = replace(order, want=replace(order.want, consistency=ANY, unconfirmed=True))
+                last = _Round(gone, hurries=True, applied=this.unconfirmed)
+                if await self._ask_each(shard, missing, fallback, last, backoff):
+                    return
+            reachable = [one for one in self._cluster.addresses(shard.group) if self._network.reachable(one)]
+            if gone and all(one in gone for one in reachable):
+                raise to_error(next(iter(gone.values())))
+            await asyncio.sleep(backoff.next_s(min(this.later_ms, default=0)))
+            first_round = False
+
+    async def _ask_each(
+        self, shard: ShardLocation, missing: set[int], order: _Order, this: _Round, backoff: Backoff
+    ) -> bool:
+        """Ask each replica once. Return True as soon as no block is missing."""
+        while missing:
+            waiting = self._candidates(shard.group, this.asked)
+            if this.unconfirmed:  # A server that ignores even its probe must not delay the fallback of every read.
+                waiting = [one for one in waiting if self._replicas.silent_s(one) < SILENCE_S]
             if not waiting:
-                reachable = [one for one in self._cluster.addresses(shard.group) if self._network.reachable(one)]
-                if gone and all(one in gone for one in reachable):
-                    raise to_error(next(iter(gone.values())))
-                await asyncio.sleep(backoff.next_s(min(later_ms, default=0)))
-                asked.clear()
-                unconfirmed.clear()
-                later_ms.clear()
-                first_round = False
-                continue
+                return False
             route = self._routes.get(shard.group)
             leader = route.address if route is not None and not route.suspect else ""
-            address = self._replicas.choose(waiting, leader=leader)
+            address = self._replicas.choose(this.most_advanced(waiting), leader=leader)
             if pause_s := self._replicas.pause_s(address):
                 # This replica asked for a delay, but no other replica is left to try.
                 await asyncio.sleep(backoff.next_s(pause_s * 1000))
-            asked.add(address)
-            hurry = first_round and len(waiting) > 1
+            this.asked.add(address)
+            hurry = this.hurries and len(waiting) > 1
             silence_s = self._replicas.silence_s if hurry else max(SILENCE_S, self._replicas.silence_s)
-            try:
-                await self._attempt(address, shard, missing, order, silence_s)
-            except _Silent as silent:
-                self._replicas.note_silence(address)
-                self.problems[shard.group] = str(silent)
-            except Refusal as refusal:
-                if refusal.reason is Reason.UNCONFIRMED and order.want.consistency.optional:
-                    unconfirmed.add(address)
-                    continue
-                later_ms.append(refusal.retry_after_ms)
-                if refusal.reason is Reason.GONE:
-                    if not order.want.pinned:
-                        gone[address] = refusal
-                    continue  # The replica is healthy, but it is past that version or has not received the pin yet.
-                if not transient(refusal) and refusal.reason not in _ELSEWHERE:
-                    raise to_error(refusal) from None
-                if refusal.reason is Reason.NOT_FOUND and self._unknown is not None:
-                    await self._unknown()
-                self._replicas.note_failure(address, refusal.retry_after_ms / 1000)
-                self.problems[shard.group] = refusal.message
-            except ChecksumMismatch as mismatch:
-                self._replicas.note_failure(address)
-                self.problems[shard.group] = mismatch.cause
-            else:
-                self._replicas.note_success(address)
-                return
-            # Try another replica immediately, unless this client has used up its retry budget.
-            if wait_s := self._routes.retries.wait_s():
-                await asyncio.sleep(wait_s)
+            if await self._ask_one(address, shard, missing, order, this, silence_s):
+                # Try another replica immediately, unless this client has used up its retry budget.
+                if wait_s := self._routes.retries.wait_s():
+                    await asyncio.sleep(wait_s)
+        return True
+
+    async def _ask_one(
+        self, address: str, shard: ShardLocation, missing: set[int], order: _Order, this: _Round, silence_s: float
+    ) -> bool:
+        """Ask one replica, and record the outcome. Return whether the replica has failed."""
+        block = min(missing)
+        try:
+            await self._attempt(address, shard, missing, order, silence_s)
+        except asyncio.CancelledError:
+            if (budget := BUDGET.get(None)) is not None and budget.expired:
+                self._watch_silent(address, shard, block)
+            raise
+        except _Silent as silent:
+            self._replicas.note_silence(address)
+            self._watch_silent(address, shard, block)
+            self.problems[shard.group] = str(silent)
+        except Refusal as refusal:
+            return await self._rejected(address, shard, order.want, this, refusal)
+        except ChecksumMismatch as mismatch:
+            self._replicas.note_failure(address)
+            self.problems[shard.group] = mismatch.cause
+        else:
+            self._replicas.note_success(address)
+            missing.clear()
+            return False
+        return True
+
+    async def _rejected(
+        self, address: str, shard: ShardLocation, want: PullTarget, this: _Round, refusal: Refusal
+    ) -> bool:
+        """Record a rejection, or raise it if it is final. Return whether the replica has failed."""
+        if refusal.reason is Reason.UNCONFIRMED and want.consistency.optional:
+            this.unconfirmed[address] = refusal.applied
+            return False
+        this.later_ms.append(refusal.retry_after_ms)
+        if refusal.reason is Reason.GONE:
+            if not want.pinned:
+                this.gone[address] = refusal
+            return False  # The replica is healthy, but it is past that version or has not received the pin yet.
+        if not transient(refusal) and refusal.reason not in _ELSEWHERE:
+            raise to_error(refusal) from None
+        if refusal.reason is Reason.NOT_FOUND and self._unknown is not None:
+            await self._unknown()
+        self._replicas.note_failure(address, refusal.retry_after_ms / 1000)
+        self.problems[shard.group] = refusal.message
+        return True
+
+    def _watch_silent(self, address: str, shard: ShardLocation, block: int) -> None:
+        """Avoid the server until it responds to a request for the version of `block`."""
+        request = self._request(shard, {block}, PullTarget(newer_than=STEP_MAX - 1))
+        request.lane = 0
+        self._replicas.watch(address, partial(_probe, self._network, address, request))
+
+    def _note(self, block: int, frame: BlockFrame, want: PullTarget, began_s: float) -> int:
+        """Raise the block's floor to a frame with data, and return the frame's age."""
+        age_ms = self.floors.unconfirmed_age_ms(block, frame.age_ms) if want.unconfirmed else frame.age_ms
+        if not want.pin:
+            self.floors.note(block, frame.version, current_s=want.current_s(began_s, age_ms))
+        return age_ms
 
     def _candidates(self, group: int, asked: set[str]) -> list[str]:
         """Return the replicas not yet tried in this round.
@@ -287,7 +366,7 @@ class Puller:
     async def _attempt(
         self, address: str, shard: ShardLocation, missing: set[int], order: _Order, silence_s: float
     ) -> None:
-        want = order.want
+        want, began_s = order.want, self._replicas.now_s()
         timeout_s = TIMEOUT_S_MAX if want.patient else ATTEMPT_TIMEOUT_S
         frames = self._network.pull(address, self._request(shard, missing, want), timeout_s)
         outstanding = sum(map(self._layout.block_bytes, missing))
@@ -306,8 +385,9 @@ class Puller:
                         silence_s = WAIT_S
                         continue
                     fresh = self._take(frame, missing, want, order.target)
+                    age_ms = self._note(frame.block, frame, want, began_s) if fresh else frame.age_ms
                     order.got[frame.block] = PulledBlock(
-                        frame.version, frame.age_ms, fresh, frame.scalars, frame.clocks
+                        frame.version, age_ms, fresh, frame.scalars, frame.clocks, not want.unconfirmed
                     )
                     arrived = self._layout.block_bytes(frame.block)
                     outstanding -= arrived
@@ -339,6 +419,11 @@ class Puller:
             request.version = want.version
         else:
             request.min_version = want.min_version
+            if want.newer_than is None and not want.pin:
+                # Blocks can have different floors, so `_take` checks each of them.
+                floor = min(self.floors.versions.get(block, 0) for block in missing)
+                request.min_version = max(want.min_version, floor)
+            request.unconfirmed = want.unconfirmed
             request.linearizable = want.consistency.linearizable
             request.bounded_ms = want.consistency.bounded_ms
         return request
@@ -350,12 +435,13 @@ class Puller:
         if len(frame.scalars) < want.numbers:
             # The replica has the version but not the pin. A pin reaches followers a moment later than the leader.
             raise Refusal(Reason.GONE, f"block {frame.block} arrived without the optimizer state of the pinned version")
-        if not want.fits(frame.version):
-            raise ProtocolError(f"a server sent block {frame.block} at version {frame.version}", f"expected {want}")
-        bound_ms = want.consistency.bounded_ms
-        if bound_ms and frame.age_ms > bound_ms:
-            raise ProtocolError(f"a server sent block {frame.block} {frame.age_ms} ms old", f"the bound is {bound_ms}")
+        check_state(f"block {frame.block}", frame.version, frame.age_ms, want)
         fresh = frame.status is not BlockStatus.NOT_NEWER
+        floor = self.floors.versions.get(frame.block, 0)
+        if fresh and want.version is None and not want.pin and frame.version < floor:
+            raise Refusal(
+                Reason.NOT_READY, f"a replica has version {frame.version} of block {frame.block}, but {floor} was read"
+            )
         if fresh:
             copy_block(frame, self._layout, target, self._codec)
         elif want.newer_than is None or frame.version > want.newer_than:
@@ -364,6 +450,13 @@ class Puller:
             )
         missing.discard(frame.block)
         return fresh
+
+
+async def _probe(network: Network, address: str, request: pb.PullRequest) -> None:
+    """Return when the server has responded in any way, or its connection has ended."""
+    with contextlib.suppress(Refusal, TimeoutError):
+        async with asyncio.timeout(PROBE_S), contextlib.aclosing(network.pull(address, request, PROBE_S)) as frames:
+            await anext(frames, None)
 
 
 class _Silent(Exception):

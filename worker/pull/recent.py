@@ -43,4 +43,5 @@ def mark(tensors: Arrived, got: dict[int, PulledBlock]) -> Arrived:
     tensors.version = min(tensors.versions)
     tensors.clocks = clocks.lowest(one.clocks for one in got.values())
     tensors.age_ms = max(one.age_ms for one in got.values())
+    tensors.confirmed = all(one.confirmed for one in got.values())
     return tensors

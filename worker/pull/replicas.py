@@ -4,14 +4,17 @@ Any replica gives the right result, because all copies of a version are bit-iden
 pulls of a client, on the client's event loop. It tracks the outstanding bytes and recent failures of each server.
 
 A server that failed recently is avoided for a limited time, unless the group's other servers have also failed or were
-already tried. Equally good servers take turns, so the choice involves no randomness.
+already tried. A silent server is avoided until it has responded to a probe. Equally good servers take turns, so the
+choice involves no randomness.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+import asyncio
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from typing import Any
 
 from paramserver.common.listing import listed
 from paramserver.net.zones import zone_problems
@@ -51,6 +54,9 @@ class _Server:
     rests_until_s: float = 0.0
     not_before_s: float = 0.0
     """The earliest time for another request, if the server rejected a request and asked for a delay."""
+    probe: asyncio.Task[None] | None = None
+    """While the server is silent, the request that waits for its next sign of life."""
+    probed_s: float = 0.0
 
 
 class ReplicaChooser:
@@ -74,7 +80,7 @@ class ReplicaChooser:
         """The servers that share this client's machine."""
         self._zone = zone
         self._zones = zones
-        self._now_s = now_s
+        self.now_s = now_s
         self._first = first
         self._turns = 0
         self._silence_s = SILENCE_FIRST_S
@@ -95,10 +101,9 @@ class ReplicaChooser:
 
     def preferred(self, candidates: Sequence[str], *, leader: str = "", eager: bool = False) -> Sequence[str]:
         """Return the candidates among which `choose` decides by load alone."""
-        now_s = self._now_s()
-        well = [one for one in candidates if self._of(one).rests_until_s <= now_s]
+        well = self.healthy(candidates)
         if not well:
-            return [min(candidates, key=lambda one: self._of(one).rests_until_s)]
+            return [min(candidates, key=lambda one: (self._of(one).probe is not None, self._of(one).rests_until_s))]
         match self.policy:
             case PullPolicy.ROUND_ROBIN:
                 return well
@@ -110,11 +115,16 @@ class ReplicaChooser:
         well = [one for one in well if one in self.on_this_host] or well
         return [leader] if eager and leader in well else well
 
+    def healthy(self, candidates: Iterable[str]) -> list[str]:
+        """Return the candidates that have not failed recently, and are not silent."""
+        now_s = self.now_s()
+        return [one for one in candidates if self._of(one).rests_until_s <= now_s and self._of(one).probe is None]
+
     def has_local_follower(self, candidates: Iterable[str], leader: str) -> bool:
         """Return whether a pull would use a healthy replica on this machine while the leader is elsewhere."""
         if leader in self.on_this_host or self.policy in (PullPolicy.ROUND_ROBIN, PullPolicy.LEADER):
             return False
-        return any(one in self.on_this_host and self._of(one).rests_until_s <= self._now_s() for one in candidates)
+        return any(one in self.on_this_host for one in self.healthy(candidates))
 
     # --- request outcomes
 
@@ -135,6 +145,22 @@ class ReplicaChooser:
         self._silence_s = min(SILENCE_MOST_S, self._silence_s * 2)
         self.note_failure(address)
 
+    def watch(self, address: str, probe: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """Avoid a silent server until `probe()` has ended. No call then has to lose its time to test the server."""
+        server = self._of(address)
+
+        def ended(_: asyncio.Task[None]) -> None:
+            server.probe = None
+
+        if server.probe is None:
+            server.probe, server.probed_s = asyncio.create_task(probe(), name="probe of a silent server"), self.now_s()
+            server.probe.add_done_callback(ended)
+
+    def silent_s(self, address: str) -> float:
+        """Return for how long the server has not responded to its probe, or 0 if it is not silent."""
+        server = self._of(address)
+        return 0.0 if server.probe is None else self.now_s() - server.probed_s
+
     @property
     def silence_s(self) -> float:
         """How long to wait for a server's next block while there are others to ask."""
@@ -145,12 +171,12 @@ class ReplicaChooser:
         server = self._of(address)
         rest_s = min(REST_MOST_S, max(at_least_s, REST_FIRST_S * 2.0**server.failures))
         server.failures = min(server.failures + 1, 16)
-        server.rests_until_s = self._now_s() + rest_s
-        server.not_before_s = self._now_s() + at_least_s
+        server.rests_until_s = self.now_s() + rest_s
+        server.not_before_s = self.now_s() + at_least_s
 
     def pause_s(self, address: str) -> float:
         """Return the remaining seconds of the delay that the server requested."""
-        return max(0.0, self._of(address).not_before_s - self._now_s())
+        return max(0.0, self._of(address).not_before_s - self.now_s())
 
     def outstanding(self, address: str) -> int:
         """Return the number of bytes that were requested from the server and have not arrived."""

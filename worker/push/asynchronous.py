@@ -131,6 +131,8 @@ class AsyncEngine(Engine):
         self._clocks = clocks.lowest(one.clocks for one in got.values())
         if all(block in got for block in range(self.layout.blocks or self.blocks)):
             self._seen = max(self._seen, min(got.values()).version)
+        for block, one in got.items() if with_weights else ():
+            self._puller.floors.note(block, one.version)
         if with_weights and 0 in got:
             self._base_version = got[0].version
 
@@ -138,9 +140,11 @@ class AsyncEngine(Engine):
 
     def _want(self, step: int, min_version: int = 0, consistency: Consistency = ANY) -> PullTarget:
         """Describe the weights that this rank needs in order to compute `step`."""
-        spec, least = self.model.spec, clocks.floor(self.model.spec, step)
-        wanted = () if self.rank is None else tuple(step if rank == self.rank else least for rank in range(spec.ranks))
-        return PullTarget(None, min_version, consistency, min_clocks=wanted)
+        if self.rank is None:
+            return PullTarget(None, min_version, consistency)
+        wanted = [clocks.floor(self.model.spec, step)] * self.model.spec.ranks
+        wanted[self.rank] = step
+        return PullTarget(None, min_version, consistency, min_clocks=tuple(wanted))
 
     def _reject_version(self, version: int | None) -> None:
         if version is not None:
@@ -162,8 +166,12 @@ class AsyncEngine(Engine):
         self.check()
 
     def rows_target(self, want: PullTarget | None) -> PullTarget:
-        want = want or PullTarget(consistency=NEWEST if self.rank is None else ANY)
-        self._reject_version(want.version)
+        if want is not None:
+            self._reject_version(want.version)
+        if self.rank is None:
+            return super().rows_target(want)
+        if want is None:
+            return self._want(self.step)
         return self._want(self.step, want.min_version, want.consistency)
 
     def note_rows(self, found: LookupResult) -> LookupResult:
@@ -203,9 +211,11 @@ class AsyncEngine(Engine):
             least = max(least, if_newer_than + 1)
         elif self.rank is None and min_version is None and consistency is ANY:
             consistency = NEWEST
+        elif self.rank is None and consistency is ANY:
+            consistency = self._puller.floors.instead_of_any()
         got = await self._puller.pull(self._want(self.step, least, consistency), tensors.flat, blocks)
         self._note(got, with_weights=True)
-        return mark(tensors, got)
+        return self._returned(mark(tensors, got))
 
     # --- diagnostics
 

@@ -53,14 +53,15 @@ from paramserver.worker.push.positions import Positions
 from paramserver.worker.push.row_step import RowStep
 from paramserver.worker.push.stream import GroupPusher
 from paramserver.worker.tables.gradient import Payloads, RowGradient
-from paramserver.worker.tables.lane_lookups import LaneRowReader
 from paramserver.worker.tables.lookup import LookupResult
+from paramserver.worker.tables.prepared_lookups import PreparedRowReader
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.refusals import to_error
 from paramserver.worker.transport.retry import TRANSFERRED, Budget
 from paramserver.worker.types.consistency import ANY, LINEARIZABLE, NEWEST, Consistency
 
 T = TypeVar("T")
+_NEWEST_ROWS = PullTarget(consistency=NEWEST)
 
 
 class Engine:
@@ -115,6 +116,8 @@ class Engine:
         """Whether all ranks sent the same gradient in the last finished step."""
         self._resumed_step: int | None = None
         self._seen = 0
+        self._seen_in_part = 0
+        """The highest version of any block in a result whose blocks may differ (R10 reads-never-go-back)."""
         self._lease: RankLease | None = None
         self._pushers: dict[int, GroupPusher] = {}
         reading: dict[str, Any] = {
@@ -127,7 +130,7 @@ class Engine:
             "replicas": replicas,
             "unknown": lambda: catalogue.check_exists(self.model),
         }
-        self._puller, self.rows = Puller(**reading), LaneRowReader(**reading)
+        self._puller, self.rows = Puller(**reading), PreparedRowReader(**reading)
         self._newest = NewestPuller(self._puller)
         self._copy: LocalCopy | None = None
         if local_update:
@@ -621,8 +624,18 @@ class Engine:
             version = self.step
         if version is not None:
             return mark(tensors, await self._puller.pull(PullTarget(version), tensors.flat, blocks))
-        want = PullTarget(None, min_version or 0, consistency, if_newer_than)
-        return await pull_recent(self._puller, want, tensors, blocks)
+        if consistency is ANY and if_newer_than is None and self.rank is None:
+            consistency = self._puller.floors.instead_of_any()
+        want = PullTarget(None, max(min_version or 0, self._seen), consistency, if_newer_than)
+        found = await pull_recent(self._puller, want, tensors, blocks)
+        if found is not None:
+            self._seen_in_part = max(self._seen_in_part, *found.versions)
+        return self._returned(found)
+
+    def _returned(self, found: Arrived | None) -> Arrived | None:
+        if found is not None:
+            self._puller.floors.note_result(self.model.spec.name, confirmed=found.confirmed)
+        return found
 
     async def block_states(self) -> dict[int, PulledBlock]:
         """Return the current version and clocks of every block, including the parts of tables."""
@@ -647,7 +660,13 @@ class Engine:
 
     def rows_target(self, want: PullTarget | None) -> PullTarget:
         """Return what `read_rows` requests while no step is in flight."""
-        return want or (PullTarget(consistency=NEWEST) if self.rank is None else PullTarget(self.step))
+        if self.rank is not None:
+            return want or PullTarget(self.step)
+        if want is None:
+            return _NEWEST_ROWS
+        if want.version is None and want.consistency is ANY:
+            return PullTarget(None, want.min_version, self.rows.floors.instead_of_any())
+        return want
 
     def note_rows(self, found: LookupResult) -> LookupResult:
         """Record the result of a lookup, and return it."""
@@ -684,11 +703,11 @@ class Engine:
     async def _pull_newest(
         self, tensors: Arrived, newer_than: int | None, blocks: Collection[int] | None
     ) -> Arrived | None:
-        got = await self._newest.pull(tensors.flat, self._seen, newer_than, blocks)
+        got = await self._newest.pull(tensors.flat, max(self._seen, self._seen_in_part), newer_than, blocks)
         if got is None:
             return None
         self._seen = max(self._seen, max(got.values()).version)
-        return mark(tensors, got)
+        return self._returned(mark(tensors, got))
 
     # --- the learning rate
 

@@ -17,6 +17,7 @@ from paramserver.worker.device.caller import is_cupy, on_gpu
 from paramserver.worker.device.guard import guarded
 from paramserver.worker.errors import InvalidArgument
 
+_INT64 = np.dtype(np.int64)
 _KEYS_HINT = "convert identifiers to 64-bit integers first, for example with a hash function"
 
 
@@ -32,6 +33,8 @@ def check_names(field: str, given: object, tables: Sequence[TableSpec]) -> None:
 
 def keys_of(table: TableSpec, keys: Any) -> Keys:
     """Return the keys as an int64 array of the same shape. uint64 keys keep their bits. Raises InvalidArgument."""
+    if type(keys) is np.ndarray and keys.dtype == _INT64:
+        return keys
     where = f"keys of table {table.name!r}"
     if isinstance(keys, np.ndarray) or is_cupy(keys) or hasattr(keys, "__dlpack__"):
         array = array_of(f"{table.name} keys", keys)

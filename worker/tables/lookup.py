@@ -10,26 +10,28 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, cast
 
 import numpy as np
 
-from paramserver.common.checksum import crc32c
 from paramserver.common.errors import Reason, Refusal
 from paramserver.net.lanes import VERSION as LANE
-from paramserver.numerics.tables.keys import Hashes, cut
+from paramserver.numerics.tables.keys import Hashes, cut, is_ascending
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame
+from paramserver.wire.prepared import PartRead
 from paramserver.wire.table_frames import LOOKUP_BYTES_MAX, LOOKUP_KEYS_MAX, pack_keys
 from paramserver.worker.cluster.catalogue import ShardLocation
 from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.errors import Gone, ProtocolError
-from paramserver.worker.pull.blocks import ChecksumMismatch
+from paramserver.worker.pull.checks import check_crc, check_state
 from paramserver.worker.pull.puller import ATTEMPT_TIMEOUT_S, Puller, PullTarget, _Order, _Silent
+from paramserver.worker.tables.names import Place, places
+from paramserver.worker.types.consistency import ANY
 
 LANE_BYTES = 128 << 10
 """Responses of at least this size are faster over a data connection (lane) than over gRPC."""
@@ -45,6 +47,8 @@ class LookupResult:
     rows: Sequence[Flat]
     version: int
     age_ms: int
+    confirmed: bool = True
+    """False if the lookup wanted a confirmation and continued without one."""
 
 
 @dataclass(slots=True)
@@ -56,8 +60,9 @@ class _Request:
     targets: list[memoryview] = field(default_factory=list)
     keys: int = 0
     size: int = 0
-    version: int = 0
+    state: PartRead = PartRead(0, 0, 0, 0)  # noqa: RUF009
     age_ms: int = 0
+    confirmed: bool = True
 
 
 class RowReader(Puller):
@@ -66,47 +71,101 @@ class RowReader(Puller):
     min_edits: Sequence[int] = ()
     """For each part, the number of writes and deletions that a replica must have applied to serve a lookup."""
     _seen = 0
-    """The highest version that a read of the newest rows has returned. Later reads never return a lower version."""
+    """The highest version that a lookup in a synchronous model has returned. All its parts share their versions."""
 
     async def read(self, hashes: Sequence[Hashes], want: PullTarget) -> LookupResult:
-        """Read rows. `hashes` has one ascending array of key hashes per table.
+        """Read rows. `hashes` has one array of key hashes per table, which may repeat and have any order.
 
-        There is no timeout, so the caller must cancel the call.
+        Without any key, the lookup reads the state of all parts. There is no timeout, so the caller must cancel it.
         """
-        (rows, requests), want = self._prepared(hashes), self._monotonic(want)
-        while True:
-            await self._ask(requests, want)
-            if (found := self._result(rows, requests, want)) is not None:
-                return found
-            # The parts returned different versions, so reread the newer parts at the lowest version. Parts differ by at
-            # most one step, so they usually still have it.
-            lowest, age_ms = min(one.version for one in requests), max(one.age_ms for one in requests)
-            want = replace(want, min_version=max(want.min_version, *(one.version - 1 for one in requests)))
-            with contextlib.suppress(Gone):
-                await self._ask([one for one in requests if one.version > lowest], PullTarget(lowest))
-                self._note_version(lowest)
-                return LookupResult(rows, lowest, age_ms)
+        return await self._read(hashes, self._target(want))
 
-    def _prepared(self, hashes: Sequence[Hashes]) -> tuple[list[Flat], list[_Request]]:
+    async def _read(self, hashes: Sequence[Hashes], want: PullTarget) -> LookupResult:
+        # A gRPC request needs ascending hashes.
+        unsorted = {
+            table: np.unique(own, return_inverse=True) for table, own in enumerate(hashes) if not is_ascending(own)
+        }
+        ascending = [unsorted[table][0] if table in unsorted else own for table, own in enumerate(hashes)]
+        found = await self._read_ascending(ascending, want)
+        rows = [own[unsorted[table][1]] if table in unsorted else own for table, own in enumerate(found.rows)]
+        return replace(found, rows=rows)
+
+    async def _read_ascending(self, hashes: Sequence[Hashes], want: PullTarget) -> LookupResult:
         rows = self._empty_rows(hashes)
-        return rows, list(self._requests(hashes, rows)) or [_Request(0, list(hashes))]
+        requests = list(self._requests(hashes, rows))
+        requests = requests or [_Request(part, list(hashes)) for part in range(self._model().parts)]
+        while True:
+            began_s = self._replicas.now_s()
+            await self._ask(requests, want)
+            age_ms, confirmed = max(one.age_ms for one in requests), all(one.confirmed for one in requests)
+            versions = [one.state.version for one in requests]
+            if want.version is None and not self._asynchronous and min(versions) < max(versions):
+                # Reread the newer parts at the lowest version. Parts differ by at most one step, so they usually still
+                # have it.
+                want = replace(want, min_version=max(want.min_version, max(versions) - 1))
+                try:
+                    newer = [one for one in requests if one.state.version > min(versions)]
+                    await self._ask(newer, PullTarget(min(versions)))
+                except Gone:
+                    continue
+            served = want if confirmed else replace(want, consistency=ANY, unconfirmed=True)
+            found = self._result(rows, [(one.part, one.state) for one in requests], age_ms, served, began_s)
+            assert found is not None
+            return found
 
-    def _monotonic(self, want: PullTarget) -> PullTarget:
+    @cached_property
+    def positions(self) -> dict[str, int]:
+        """The position of each stored table, by name."""
+        return {table.name: position for position, table in enumerate(self._model().spec.tables)}
+
+    @cached_property
+    def places(self) -> dict[str, Place]:
+        return places(self._model().spec.tables)
+
+    # --- never going back (R10 reads-never-go-back)
+
+    @cached_property
+    def _asynchronous(self) -> bool:
+        return self._model().spec.mode.asynchronous
+
+    def _target(self, want: PullTarget) -> PullTarget:
         """Return a target that excludes the versions before those that this reader has returned."""
         return replace(want, min_version=self._seen) if want.version is None and want.min_version < self._seen else want
 
-    def _result(self, rows: Sequence[Flat], requests: Sequence[_Request], want: PullTarget) -> LookupResult | None:
-        """Return the result of answered requests, or None if they must have one version and differ."""
-        versions = [one.version for one in requests]
-        if want.version is None and not self._model().spec.mode.asynchronous:  # Asynchronous parts share no version.
-            if min(versions) < max(versions):
-                return None
-            self._note_version(versions[0])
-        return LookupResult(rows, min(versions), max(one.age_ms for one in requests))
+    def _lowest_states(self, want: PullTarget) -> list[tuple[int, int, int]]:
+        """Return the number of each part, with the lowest version and number of edits that a replica may have."""
+        versions, edits, own_edits, states = self.floors.versions, self.floors.edits, self.min_edits, []
+        for part in range(self._model().parts):
+            version = max(want.min_version, versions.get(part, 0)) if want.version is None else want.version
+            states.append((part, version, max(edits.get(part, 0), own_edits[part] if own_edits else 0)))
+        return states
 
-    def _note_version(self, version: int) -> None:
-        with _seen_lock:
-            self._seen = max(self._seen, version)
+    def _result(
+        self,
+        rows: Sequence[Flat],
+        states: Sequence[tuple[int, Sequence[int]]],
+        age_ms: int,
+        want: PullTarget,
+        began_s: float,
+    ) -> LookupResult | None:
+        """Raise the floors to the `PartRead` of each part, and return the result.
+
+        Return None if the parts of a synchronous model have different versions. Asynchronous parts share no version.
+        """
+        versions = [state[0] for _, state in states]
+        version = min(versions)
+        if not self._asynchronous:
+            if version < max(versions):
+                return None
+            with _seen_lock:
+                self._seen = max(self._seen, version)
+        current_s = want.current_s(began_s, age_ms)
+        for part, (_, newest, edits, _) in states:
+            self.floors.note(part, newest, edits, current_s)
+        self.floors.note_result(self._model().spec.name, confirmed=not want.unconfirmed)
+        return LookupResult(rows, version, age_ms, not want.unconfirmed)
+
+    # --- requests over gRPC
 
     def _empty_rows(self, hashes: Sequence[Hashes]) -> list[Flat]:
         pairs = zip(self._no_rows, hashes, strict=True)
@@ -153,11 +212,11 @@ class RowReader(Puller):
         """Ask one replica. Every attempt overwrites all of the request's rows, so they never mix two versions."""
         request, want = cast(_Request, order.target), order.want
         frames = self._network.pull(address, self._message(shard, request, want), ATTEMPT_TIMEOUT_S)
-        targets, left, version = [one for one in reversed(request.targets) if len(one)], request.size, None
+        targets, left, last = [one for one in reversed(request.targets) if len(one)], request.size, None
         self._replicas.count_requested(address, request.size)
         try:
             async with contextlib.aclosing(frames):
-                while left or version is None:
+                while left or last is None:
                     try:
                         async with asyncio.timeout(silence_s):
                             frame = await anext(frames, None)
@@ -165,22 +224,20 @@ class RowReader(Puller):
                         raise _Silent(f"{address} sent nothing for {silence_s:.2g} s") from None
                     if frame is None:
                         raise Refusal(Reason.NOT_READY, f"{address} ended the lookup early")
-                    _check(frame, want if version is None else PullTarget(version), left)
+                    _check(frame, want if last is None else PullTarget(last.version), left)
                     _copy(memoryview(frame.payload), targets)
-                    left, version, request.age_ms = left - len(frame.payload), frame.version, frame.age_ms
+                    left, last = left - len(frame.payload), frame
         finally:
             self._replicas.count_arrived(address, request.size)
-        request.version = version
+        request.state = PartRead(last.version, max(last.version, last.step), last.edits, 0)
+        request.age_ms, request.confirmed = last.age_ms, not want.unconfirmed
+        if want.unconfirmed:
+            request.age_ms = self.floors.unconfirmed_age_ms(request.part, last.age_ms)
 
-    def _message(
-        self,
-        shard: ShardLocation,
-        request: _Request,
-        want: PullTarget,
-        create: Callable[..., pb.LookupRequest] = pb.LookupRequest,
-    ) -> pb.LookupRequest:
+    def _message(self, shard: ShardLocation, request: _Request, want: PullTarget) -> pb.LookupRequest:
         model = self._model()
-        message = create(
+        _, version, edits = self._lowest_states(want)[request.part]
+        message = pb.LookupRequest(
             cluster=self._cluster.identity,
             group=shard.group,
             model=model.model,
@@ -188,25 +245,25 @@ class RowReader(Puller):
             placement_epoch=model.placement_epoch,
             block=self._layout.blocks + request.part,
             min_clocks=want.min_clocks,
-            min_edits=self.min_edits[request.part] if self.min_edits else 0,
+            min_edits=edits,
+            unconfirmed=want.unconfirmed,
             keys=pack_keys(request.hashes),
             linearizable=want.consistency.linearizable,
             bounded_ms=want.consistency.bounded_ms,
             lane=LANE if request.size >= LANE_BYTES else 0,
         )
         if want.version is not None:
-            message.version = want.version
+            message.version = version
         else:
-            message.min_version = want.min_version
+            message.min_version = version
         return message
 
 
 def _check(frame: BlockFrame, want: PullTarget, left: int) -> None:
-    if not want.fits(frame.version) or len(frame.payload) > left:
-        received = f"{len(frame.payload)} bytes of rows at version {frame.version}"
-        raise ProtocolError(f"a server sent {received}", f"expected at most {left} bytes for {want}")
-    if crc32c(frame.payload) != frame.crc:
-        raise ChecksumMismatch(f"rows of version {frame.version} arrived corrupt", "they are requested again")
+    check_state("rows", frame.version, frame.age_ms, want)
+    if len(frame.payload) > left:
+        raise ProtocolError(f"a server sent {len(frame.payload)} bytes of rows", f"expected at most {left}")
+    check_crc(frame.payload, frame.crc)
 
 
 def _copy(payload: memoryview, targets: list[memoryview]) -> None:

@@ -68,8 +68,11 @@ def place_of(name: str, tables: Sequence[TableSpec]) -> Place:
 class MergedKeys:
     """Merges the keys of the user's tables into `keys`, which has one flat array per stored table."""
 
-    def __init__(self, given: Mapping[str, Any], tables: Sequence[TableSpec]) -> None:
-        known, self._names = places(tables), list(given)
+    def __init__(
+        self, given: Mapping[str, Any], tables: Sequence[TableSpec], known: Mapping[str, Place] | None = None
+    ) -> None:
+        """`known` is `places(tables)`, if the caller has it."""
+        known, self._names = known or places(tables), list(given)
         self._groups: dict[str, dict[str, Keys]] = {}
         for name, keys in given.items():
             place = known.get(name) or place_of(name, tables)
@@ -80,10 +83,10 @@ class MergedKeys:
         """Arrange the rows of `keys` like the user's keys."""
         rows: dict[str, Any] = {}
         for table, own in self._groups.items():
-            parts = np.split(stored[table], np.cumsum([keys.size for keys in own.values()]))
-            rows |= {
-                name: part.reshape(*own[name].shape, part.shape[1]) for name, part in zip(own, parts, strict=False)
-            }
+            merged, start = stored[table], 0
+            for name, keys in own.items():
+                rows[name] = merged[start : start + keys.size].reshape(*keys.shape, merged.shape[1])
+                start += keys.size
         return {name: rows[name] for name in self._names}
 
 

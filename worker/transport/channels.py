@@ -10,13 +10,14 @@ import asyncio
 import contextlib
 import os
 from collections.abc import AsyncGenerator, Callable, Sequence
+from functools import partial
 from typing import Any
 
 import grpc
 import grpc.aio
 
 from paramserver.common.errors import ERROR_METADATA_KEY, Refusal
-from paramserver.net import hosts, lanes, tls_problems
+from paramserver.net import hosts, tls_problems
 from paramserver.net.channels import open_async_channel
 from paramserver.net.identity import Metadata
 from paramserver.net.tls import Certificates
@@ -26,6 +27,7 @@ from paramserver.worker.environment import AUTO, transport_from_environment
 from paramserver.worker.transport.lane_pull_client import PullLanes
 from paramserver.worker.transport.lane_push_client import LanePushStream, UnreachableLanePorts, opened
 from paramserver.worker.transport.network import READS, Method, PushMethod, PushStream, StreamEnded
+from paramserver.worker.transport.prepared_links import Link, open_link
 
 MESSAGE_BYTES_MAX = 8 << 20
 
@@ -112,23 +114,11 @@ class GrpcNetwork:
         finally:
             call.cancel()
 
-    async def lookup_lane(self, address: str, request: Any) -> tuple[lanes.Lane, Callable[[], None]] | None:
-        if not self._lanes or address in self._unreachable:
-            return None
-        request.keep_lane = True
-        method: Any = self._channel(address).unary_stream(Method.LOOKUP.path, request_serializer=_serialize)
-        call, lane = GrpcPushStream(method(request, metadata=self.metadata())), None
-        try:
-            with contextlib.suppress(Refusal, TimeoutError):
-                # An older server ignores `keep_lane`, and responds with rows instead of an offer.
-                async with asyncio.timeout(lanes.ANSWER_S):
-                    data = await call.read()
-                if data and (offer := lanes.decode_offer(data)):
-                    lane = await opened(address, offer, self._unreachable, self._certificates)
-        finally:
-            if lane is None:
-                call.cancel()
-        return None if lane is None else (lane, call.cancel)
+    async def prepare_lookups(self, address: str, model: pb.PreparedModel) -> Link | None:
+        stream: Any = self._channel(address).stream_stream(Method.PREPARE_LOOKUPS.path)(metadata=self.metadata())
+        connect = partial(opened, address, unreachable=self._unreachable, certificates=self._certificates)
+        uses_lane = self._lanes and address not in self._unreachable
+        return await open_link(address, GrpcPushStream(stream), model, connect if uses_lane else None)
 
     async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
         call = self._channel(address).unary_stream(

@@ -11,7 +11,6 @@ from enum import StrEnum
 from typing import Any, Protocol, runtime_checkable
 
 from paramserver.net.identity import Metadata
-from paramserver.net.lanes import Lane
 from paramserver.wire.frames import BlockFrame, PushFrame
 from paramserver.wire.methods import Method as Method
 
@@ -42,11 +41,11 @@ class PushStream(Protocol):
 
 
 @runtime_checkable
-class LookupLanes(Protocol):
-    """A network with real sockets, which can keep a data connection (lane) open for lookups."""
+class PreparesLookups(Protocol):
+    """A network that can open prepared connections for lookups."""
 
-    async def lookup_lane(self, address: str, request: Any) -> tuple[Lane, Callable[[], None]] | None:
-        """Return a lane and a function that cancels the call behind it, or None if the server provides no lane."""
+    async def prepare_lookups(self, address: str, model: Any) -> Any:
+        """Return a `prepared_links.Link` for a `PreparedModel` message, or None if the server provides none."""
 
 
 @runtime_checkable

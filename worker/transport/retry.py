@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import random
 import re
@@ -55,6 +56,16 @@ CANNOT_REACH = "but this worker cannot reach it"
 
 TRANSFERRED: ContextVar[set[Hashable]] = ContextVar("transferred")
 """The blocks that the current call has transferred. A repeated transfer does not count as progress."""
+
+
+BUDGET: ContextVar[Budget] = ContextVar("budget")
+"""The deadline of the current call."""
+
+
+def time_left_s() -> float:
+    """Return the time until the current call's deadline. A task that has outlived its call has no deadline."""
+    budget = BUDGET.get(None)
+    return math.inf if budget is None or budget.expired else budget.remaining_s
 
 
 def note_transfer(block: Hashable) -> None:

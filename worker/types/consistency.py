@@ -12,6 +12,8 @@ from paramserver.worker.errors import InvalidArgument
 
 BOUNDED_MS_MAX = 86_400_000
 """One day. A caller that accepts any committed state should pass `min_version=0` instead of a longer limit."""
+UNKNOWN_AGE_MS = 2**53 - 1
+"""The `age_ms` of an unconfirmed result whose age neither the replica nor the handle knows."""
 
 
 @dataclass(frozen=True, slots=True)

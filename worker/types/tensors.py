@@ -33,7 +33,7 @@ class Tensors(dict[str, Array]):
     shows, and ignores the flat buffer.
     """
 
-    __slots__ = ("_origin", "age_ms", "clocks", "flat", "version", "versions", "whole")
+    __slots__ = ("_origin", "age_ms", "clocks", "confirmed", "flat", "version", "versions", "whole")
 
     def __init__(self, layout: Layout, flat: Flat | None = None, names: Sequence[str] | None = None) -> None:
         self.flat: Flat = np.empty(layout.elements, FLOAT) if flat is None else flat
@@ -51,7 +51,12 @@ class Tensors(dict[str, Array]):
         """In asynchronous training, one number per rank: how many of the rank's steps every requested block contains.
         """
         self.age_ms = 0
-        """After a pull with `consistency`, an upper limit in milliseconds on how stale the blocks were when read."""
+        """After a pull with `consistency`, an upper limit in milliseconds on how stale the blocks were when read.
+
+        It is also set, and never 0, if `confirmed` is False.
+        """
+        self.confirmed = True
+        """False if no replica could confirm that it is current, so that the weights may be old."""
 
     def digest(self) -> str:
         """Return the hexadecimal xxh3-128 hash of the values, to check that weights are bit-identical."""

@@ -25,6 +25,7 @@ from paramserver.net.identity import Metadata
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, PushFrame, decode_block, encode_push
 from paramserver.worker.transport.network import READS, Method, PushMethod, StreamEnded
+from paramserver.worker.transport.prepared_links import Link, open_link
 
 
 def unavailable(why: str) -> Refusal:
@@ -277,6 +278,22 @@ class SimulatedPushStream:
         self._call.close()
 
 
+class _ByteStream:
+    """A simulated `paramserver.worker.transport.prepared_links.Call`."""
+
+    def __init__(self, call: Call) -> None:
+        self._call = call
+
+    async def write(self, data: bytes) -> None:
+        self._call.send(data)
+
+    async def read(self) -> bytes | None:
+        return await self._call.client.reply()
+
+    def cancel(self) -> None:
+        self._call.close()
+
+
 class SimulatedNetwork:
     """A simulated `paramserver.worker.transport.network.Network`. Node 3 has the address `node3:7000`."""
 
@@ -296,6 +313,13 @@ class SimulatedNetwork:
     async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
         async for data in self._replies(address, READS[request.DESCRIPTOR.name], request, timeout_s):
             yield decode_block(data)
+
+    async def prepare_lookups(self, address: str, model: pb.PreparedModel) -> Link | None:
+        try:
+            call = Call(self._caller, self._caller.find(address), Method.PREPARE_LOOKUPS, None, self.metadata())
+        except Refusal:
+            return None
+        return await open_link(address, _ByteStream(call), model)
 
     async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
         async for data in self._replies(address, Method.ANNOUNCEMENTS, request, None):

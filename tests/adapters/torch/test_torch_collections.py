@@ -173,8 +173,8 @@ def test_prefetched_rows_are_bit_identical_and_need_no_lookup(client, monkeypatc
     """Prefetching the next batch avoids its lookup. A wrong or stale prefetch falls back to one lookup."""
     lookups, real = [], Tables.lookup
     monkeypatch.setattr(Tables, "lookup", lambda *given, **named: lookups.append(1) or real(*given, **named))
-    monkeypatch.setattr("paramserver.worker.tables.lane_lookups.SILENCE_S", 60)
-    monkeypatch.setattr("paramserver.worker.tables.lane_sets.REOPEN_S", 0)
+    monkeypatch.setattr("paramserver.worker.tables.prepared_lookups.SILENCE_S", 60)
+    monkeypatch.setattr("paramserver.worker.tables.link_pool.REOPEN_S", 0)
     ahead, plain = (EmbeddingBagCollection(PLAIN, buckets=4) for _ in range(2))
     with distributed(client, ahead) as ahead_optimizer, distributed(client, plain) as plain_optimizer:
 

@@ -37,6 +37,7 @@ class ShareTarget:
     versions: tuple[int, ...] = ()
     clocks: tuple[int, ...] = ()
     age_ms: int = 0
+    confirmed: bool = True
 
 
 class SharedSteps(SharedRank):

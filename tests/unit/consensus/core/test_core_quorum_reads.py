@@ -5,7 +5,9 @@ import struct
 import pytest
 
 from paramserver.consensus.core.interface import Configuration, HardState, ReplicaReport
-from paramserver.consensus.core.quorum_read import NO_REPORT, REPORT_FORMAT, confirms, partners_of, required_index
+from paramserver.consensus.core.quorum_read import NO_REPORT, partners_of
+from paramserver.wire import quorum_read
+from paramserver.wire.quorum_read import confirms, required_index
 from tests.unit.consensus.core.harness import Cluster, Disk, Host, follower, leader, log_of, meta
 
 pytestmark = pytest.mark.usefixtures("scripted_protocol")
@@ -99,5 +101,6 @@ def test_partners_form_quorum_of_every_electorate(configuration: Configuration, 
 
 
 def test_report_survives_packing() -> None:
-    report, layout = Cluster.of_size(3).elect().core.report(), struct.Struct("<" + REPORT_FORMAT)
+    report, layout = Cluster.of_size(3).elect().core.report(), struct.Struct(f"<{len(ReplicaReport._fields)}Q")
+    assert quorum_read.ReplicaReport._fields == ReplicaReport._fields
     assert ReplicaReport(*layout.unpack(layout.pack(*report))) == report

@@ -1,0 +1,128 @@
+"""A handle lends its links to one lookup at a time, and opens only a limited number."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from paramserver.worker.tables.link_pool import LATE_S, LINKS_MAX, LinkPool
+from paramserver.worker.transport.prepared_links import Silent
+from tests.unit import skipping
+
+PATIENCE_S = 1000
+
+
+class Link:
+    def __init__(self, server):
+        self.server, self.owes = server, False
+
+    async def receive(self, patience_s):
+        try:
+            await asyncio.wait_for(self.server.responds.wait(), patience_s)
+        except TimeoutError:
+            raise Silent from None
+        self.owes = False
+
+    def close(self):
+        self.server.closed += 1
+
+
+class Server:
+    def __init__(self, *, offer=True):
+        self.pool = LinkPool(SimpleNamespace(call_soon=asyncio.get_running_loop().call_soon), self.open)
+        self.offer, self.opened, self.closed = offer, 0, 0
+        self.responds = asyncio.Event()
+        self.responds.set()
+
+    async def open(self):
+        self.opened += 1
+        await self.responds.wait()
+        return Link(self) if self.offer else None
+
+    def take(self):
+        return self.pool.take(PATIENCE_S)
+
+
+def test_many_lookups_share_a_limited_number_of_links_in_order():
+    async def main():
+        server, in_use, order = Server(), set(), []
+
+        async def look_up(number):
+            await asyncio.sleep(number / 100)
+            link = await server.take()
+            assert link not in in_use
+            in_use.add(link)
+            order.append(number)
+            await asyncio.sleep(10)
+            in_use.remove(link)
+            server.pool.give_back(link)
+
+        await asyncio.gather(*map(look_up, range(5 * LINKS_MAX)))
+        assert order == sorted(order)
+        assert server.opened == LINKS_MAX
+        server.pool.close()
+        await asyncio.sleep(1)
+        assert server.closed == server.opened
+
+    skipping.run(main())
+
+
+def test_lookups_do_not_wait_for_a_server_that_offers_no_link():
+    async def main():
+        server = Server(offer=False)
+        began_s = asyncio.get_running_loop().time()
+        assert await asyncio.gather(server.take(), server.take()) == [None, None]
+        assert await server.take() is None
+        assert asyncio.get_running_loop().time() - began_s < PATIENCE_S
+        assert server.pool.unavailable
+        assert server.opened == 1
+
+    skipping.run(main())
+
+
+def test_a_silent_server_gets_one_attempt_to_open_a_link():
+    async def main():
+        server = Server()
+        server.responds.clear()
+        for _ in range(3):
+            with pytest.raises(Silent):
+                await server.take()
+        server.responds.set()
+        assert await server.take() is not None
+        assert server.opened == 1
+
+    skipping.run(main())
+
+
+@pytest.mark.parametrize(("late_s", "closed"), [(LATE_S / 2, 0), (2 * LATE_S, 1)])
+def test_a_link_is_reused_only_after_its_late_response(late_s, closed):
+    async def main():
+        server = Server()
+        abandoned = await server.take()
+        abandoned.owes = True
+        server.responds.clear()
+        server.pool.give_back(abandoned)
+        await asyncio.sleep(late_s)
+        server.responds.set()
+        await asyncio.sleep(1)
+        link = await server.take()
+        assert not link.owes
+        assert (server.closed, link is abandoned) == (closed, not closed)
+
+    skipping.run(main())
+
+
+def test_a_cancelled_lookup_leaves_its_link_to_the_next():
+    async def main():
+        for iterations in range(1, 8):
+            server = Server()
+            waiting = asyncio.ensure_future(server.take())
+            for _ in range(iterations):
+                await asyncio.sleep(0)
+            if not waiting.cancel():
+                server.pool.give_back(waiting.result())
+            await asyncio.sleep(1)
+            assert await server.take() is not None
+            assert server.opened == 1
+
+    skipping.run(main())

@@ -1,0 +1,146 @@
+"""Checks the arguments of one lookup, and arranges its rows like the caller's keys."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+
+from paramserver.numerics.tables.keys import HASH, Distinct, hashed, unhashed
+from paramserver.worker.api.arguments import check_version
+from paramserver.worker.api.model.following import copied_keys
+from paramserver.worker.api.model.handle import Handle
+from paramserver.worker.device.batches import copy_all_to_device, with_host_arrays
+from paramserver.worker.errors import InvalidArgument
+from paramserver.worker.pull.puller import PullTarget
+from paramserver.worker.push.engine import Engine
+from paramserver.worker.tables.arrays import check_names, keys_of, like
+from paramserver.worker.tables.lookup import LookupResult
+from paramserver.worker.tables.names import MergedKeys
+from paramserver.worker.tables.recent_keys import KEYS_MIN, distinct_again
+from paramserver.worker.types.consistency import ANY, Consistency
+
+REPEATED_VALUES_MAX = 1 << 14
+"""Up to this many values of a table, receiving a row twice costs less than finding the repeated keys."""
+_NO_HASHES = np.empty(0, HASH)
+
+
+class TableRows(dict[str, Any]):
+    """The result of `Tables.lookup`: an array of shape `keys.shape + (dim,)` for each requested table, by name."""
+
+    __slots__ = ("age_ms", "confirmed", "version")
+
+    def __init__(self, rows: Mapping[str, Any], version: int, age_ms: int = 0, confirmed: bool = True) -> None:
+        super().__init__(rows)
+        self.version = version
+        """The number of steps applied to all of these rows. In asynchronous training, it is a lower limit."""
+        self.age_ms = age_ms
+        """After a lookup with `consistency`, the maximum age of the rows when they were read, in milliseconds.
+
+        It is also set, and never 0, if `confirmed` is False.
+        """
+        self.confirmed = confirmed
+        """False if no replica could confirm that it is current, so that the rows may be old."""
+
+
+class Lookup:
+    """One lookup, whose keys are checked and copied on the caller's thread.
+
+    `want` selects the version and the consistency. None selects the defaults.
+    """
+
+    def __init__(self, model: Handle, keys: Mapping[str, Any], want: PullTarget | None) -> None:
+        model.check()
+        self._following, self._want = model.following, want
+        self.what = f"lookup in {model.name!r}"
+        if not isinstance(keys, dict | Mapping):
+            check_names("keys", keys, ())
+        self._given = dict(keys)
+        self._keys = with_host_arrays(self._given, "keys", depth=1)
+        self._prepare(self._following.engine_for(self._given))
+
+    def _prepare(self, engine: Engine) -> None:
+        """Sort the keys into the stored tables, which can differ in each generation of the model."""
+        self.engine, keys, tables, positions = engine, self._keys, engine.model.spec.tables, engine.rows.positions
+        if not keys:
+            raise InvalidArgument("keys: no table", "expected the keys of at least one table")
+        self._merged: MergedKeys | None = None
+        if not keys.keys() <= positions.keys():
+            plain = {name: unhashed(own.hashes) if isinstance(own, Distinct) else own for name, own in keys.items()}
+            self._merged = MergedKeys(plain, tables, engine.rows.places)
+            keys = self._merged.keys
+        self.hashes = [_NO_HASHES] * len(tables)
+        self.values = 0
+        """The number of values in the result."""
+        self._asked: list[tuple[str, int, Distinct | None, tuple[int, ...]]] = []
+        """For each table: its name, its position, its keys if only the distinct ones are read, and the rows' shape."""
+        for name, given in keys.items():
+            table, found = tables[position := positions[name]], None
+            if isinstance(given, Distinct):
+                self.hashes[position], count, shape = given.hashes, len(given.hashes), (len(given.hashes),)
+            else:
+                array = keys_of(table, given)
+                count, shape = array.size, array.shape
+                if count >= KEYS_MIN or count * table.dim > REPEATED_VALUES_MAX:
+                    found = distinct_again(table, array)
+                self.hashes[position] = hashed(array) if found is None else found.hashes
+            self.values += count * table.dim
+            self._asked.append((name, position, found, (*shape, table.dim)))
+
+    def copy_keys(self) -> None:
+        """Let the caller reuse its keys, which the lookup needs again if the model changes meanwhile."""
+        if self.engine.rank is None:
+            self._keys = copied_keys(self._keys, self.engine.model.spec.tables)
+
+    def read_now(self, left_s: float) -> LookupResult | None:
+        """Read the rows on the calling thread while no step is in flight. Return None if the caller must use `read`."""
+        engine = self.engine
+        engine.check()
+        want = engine.rows_target(self._want)
+        if engine.rank is None:
+            self._want = want  # If this lookup is due to confirm its state, `read` must do so too.
+        found = engine.rows.read_now(self.hashes, want, left_s)
+        return None if found is None else engine.note_rows(found)
+
+    async def read(self) -> LookupResult:
+        async def attempt(engine: Engine) -> LookupResult:
+            if engine is not self.engine:
+                self._prepare(engine)
+            return await engine.read_rows(self.hashes, self._want)
+
+        return await self._following.read(self._given, attempt)
+
+    def expanded(self, found: LookupResult, rooms: Mapping[str, Any] | None = None) -> TableRows:
+        """Arrange the rows like the caller's keys. Keys that were passed as `Distinct` get one row per distinct key.
+
+        `rooms` has the result of `room_for_rows` for each table, if this runs on another thread than the caller's.
+        """
+        rows = {}
+        for name, position, keys, shape in self._asked:
+            own = found.rows[position]
+            rows[name] = (own if keys is None else keys.expand(own)).reshape(shape)
+        if self._merged:
+            rows = self._merged.split(rows)
+        filled = {name: room for name, room in rooms.items() if room is not None} if rooms else {}
+        if filled:
+            copy_all_to_device([rows[name] for name in filled], list(filled.values()), "rows")
+        for name, given in self._given.items():
+            if type(given) is not np.ndarray:
+                rows[name] = filled[name] if name in filled else like(given, rows[name])
+        return TableRows(rows, found.version, found.age_ms, found.confirmed)
+
+
+def wanted(version: int | None, min_version: int | None, consistency: Consistency | None) -> PullTarget | None:
+    """Return the target that a lookup's arguments select, or None for the defaults. Raises InvalidArgument."""
+    if version is not None:
+        check_version("version", version)
+    if min_version is not None:
+        check_version("min_version", min_version)
+    if consistency is not None and not isinstance(consistency, Consistency):
+        raise InvalidArgument(f"consistency {consistency!r}", "expected LINEARIZABLE or bounded(age_ms)")
+    if min_version is None and consistency is None:
+        return None if version is None else PullTarget(version)
+    if version is not None:
+        raise InvalidArgument(f"both version and {'consistency' if min_version is None else 'min_version'}", "pass one")
+    return PullTarget(None, min_version or 0, consistency or ANY)

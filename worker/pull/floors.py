@@ -1,0 +1,82 @@
+"""Remembers the newest state that a handle has read, so that no later read returns an older one.
+
+The *floor* of a block is its highest version in any result. The floor of a part of the tables also has its number of
+edits, because a write or a deletion keeps the version. Both only grow along a group's log, so a replica that has
+reached both has everything that the handle saw (R10 reads-never-go-back). A load or a restore creates a new model or
+generation, whose handles start without floors.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import threading
+from collections.abc import Callable
+
+from paramserver.worker.types.consistency import ANY, NEWEST, UNKNOWN_AGE_MS, Consistency
+
+log = logging.getLogger("paramserver")
+
+RECENT_S = 2.0
+"""A reader that accepts any committed state still tries to confirm it this often. Otherwise, it could begin or stay at
+a replica that is replaying its log, or was cut off, although a current replica is reachable.
+"""
+WARNING_S = 60.0
+"""The shortest time between two warnings about unconfirmed reads."""
+
+
+class Floors:
+    """The floors of one handle's blocks or parts. Any thread may use them. `now_s` is a monotonic clock."""
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
+        self._lock = threading.Lock()
+        self.versions: dict[int, int] = {}
+        self.edits: dict[int, int] = {}
+        self._current_s: dict[int, float] = {}
+        """For each block, a time at which its floor included every acknowledged update."""
+        self._tried_s = self._result_s = self._warned_s = -math.inf
+
+    def note(self, block: int, version: int, edits: int = 0, current_s: float | None = None) -> None:
+        """Raise a floor to a state that was read. `current_s` is when that state was current, if it was confirmed."""
+        with self._lock:
+            if version > self.versions.get(block, 0):
+                self.versions[block] = version
+            if edits > self.edits.get(block, 0):
+                self.edits[block] = edits
+            if current_s is not None and current_s > self._current_s.get(block, -math.inf):
+                self._current_s[block] = current_s
+
+    def unconfirmed_age_ms(self, block: int, server_age_ms: int) -> int:
+        """Return an upper limit on the age of an unconfirmed result that has reached the block's floor.
+
+        `server_age_ms` is the time since the replica's own last confirmation, or 0 if it is unknown.
+        """
+        age_ms = server_age_ms or UNKNOWN_AGE_MS
+        if block in self._current_s:
+            age_ms = min(age_ms, math.ceil(1000 * (self._now_s() - self._current_s[block])))
+        return max(1, age_ms)
+
+    def instead_of_any(self) -> Consistency:
+        """Return the consistency for a reader without a rank that accepts any committed state.
+
+        An attempt counts when it starts, so a confirmation that waits for an election fails only one call of a steady
+        reader.
+        """
+        now_s = self._now_s()
+        if now_s - min(self._tried_s, self._result_s) < RECENT_S:
+            return ANY
+        self._tried_s = now_s
+        return NEWEST
+
+    def note_result(self, model: str, *, confirmed: bool) -> None:
+        """Record that a read has succeeded. After an unconfirmed one, every read tries to confirm its state again."""
+        now_s = self._now_s()
+        self._result_s = now_s if confirmed else -math.inf
+        if not confirmed and now_s - self._warned_s >= WARNING_S:
+            self._warned_s = now_s
+            log.warning(
+                "no replica can confirm that its state of model %r is current, so reads return the newest state that "
+                "is reachable; check the servers with `paramserver status`",
+                model,
+            )
