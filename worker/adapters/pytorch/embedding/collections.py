@@ -134,6 +134,8 @@ class _Collection(torch.nn.Module):
             sized["padding_idx"] = None if self._pooling else paddings.get(name)
             self._modules[name] = stored = Embedding(None, dim, device=device, **sized)
             stored._members = members
+            if self._pooling:
+                stored._bag_padding = {one: key for one in members if (key := paddings[one]) is not None}
             for one in ordered if len(group) > 1 else ():
                 start = {key: value for key, value in _seeded(own[one.name], one.name).items() if key in _PER_MEMBER}
                 stored._shared = (*stored._shared, table(dim, sgd(0.0), max_rows=one.num_embeddings, **start))

@@ -94,6 +94,8 @@ class TableModule(torch.nn.Module):
     """The sorted names of the collection's tables that this table stores."""
     _shared: Sequence[TableSpec] = ()
     """The specs of `_members` under their short names, if there are several."""
+    _bag_padding: Mapping[str, int] = {}
+    """The padding keys that a collection leaves out of its bags, by the short names of its tables."""
     _frozen: frozenset[int] = frozenset()
     """The numbers of the members that are not trained."""
     _looks_ahead = False
@@ -166,6 +168,12 @@ class TableModule(torch.nn.Module):
     def _names(self, name: str) -> list[str]:
         """Return the full names of the user's tables, given the name of the stored table."""
         return ["".join(name.rpartition(".")[:2]) + one for one in self._members] if self._shared else [name]
+
+    @property
+    def _padding_keys(self) -> list[int]:
+        """The stored key of each padding row."""
+        bags = [(self._members.index(name) << MEMBER_BITS) + key for name, key in self._bag_padding.items()]
+        return bags if self.padding_idx is None else [self.padding_idx]
 
     @property
     def _expires(self) -> bool:
@@ -264,8 +272,8 @@ class TableModule(torch.nn.Module):
         hashes, counts, rows = self._hashes, self._counts, gradient.float().contiguous().numpy()
         # A row expires unless it is updated, and the padding key never has a gradient. Add a zero gradient for that key
         # to keep its row.
-        if self.padding_idx is not None and self._expires:
-            padding = hashed(np.array([self.padding_idx]))
+        if self._expires and self._padding_keys:
+            padding = hashed(np.array(self._padding_keys))  # A table with expiry is not shared, so this is one key.
             at = hashes.searchsorted(padding)
             hashes, counts, rows = (
                 np.insert(hashes, at, padding),

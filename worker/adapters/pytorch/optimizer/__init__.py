@@ -5,6 +5,7 @@
 - `participant`: The base class of the participants. It holds the rules of a step, and resumes a run.
 - `single_process`: The base class for a rank that is one process.
 - `server_update`, `tables`: The participant whose optimizer runs on the servers, and its embedding tables.
+- `padding_rows`: Stores the rows of padding keys.
 - `worker_update`, `worker_options`, `own_optimizers`: The participant that runs the script's optimizer on the workers.
 - `groups`: The participant for a rank that is a DDP or FSDP2 process group.
 - `deadlocks`: Ends the waits of ranks whose loops are out of phase.

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -29,6 +28,7 @@ from paramserver.worker.adapters.pytorch.common.staging import to_host
 from paramserver.worker.adapters.pytorch.embedding.modules import Found, check_free, read_with, tables_in
 from paramserver.worker.adapters.pytorch.embedding.placeholder import rejecting_writes
 from paramserver.worker.adapters.pytorch.optimizer.hyperparameters import Hyperparameters
+from paramserver.worker.adapters.pytorch.optimizer.padding_rows import store_missing_zero_rows, with_zero_rows
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.checkpoint.table_import import from_export, with_files_opened
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
@@ -122,8 +122,10 @@ class ModuleTables:
             given = from_export(given, named, named)
         rows = with_files_opened({**rows, **(given or {})}, named)
         for name, module in self._modules.items():
-            if module.padding_idx is not None and module._pretrained is None and not module._blocks:
-                rows[name] = _with_zero_row(specs[name].named(name), rows.get(name), module.padding_idx)
+            # `Embedding` returns a pretrained padding row, but a collection of bags never reads its own.
+            is_pretrained = module._pretrained is not None or bool(module._blocks)
+            if module._padding_keys and (module._bag_padding or not is_pretrained):
+                rows[name] = with_zero_rows(specs[name], rows.get(name), module._padding_keys)
         return {"tables": specs, "initial_rows": rows or None}
 
     def attach(
@@ -138,6 +140,7 @@ class ModuleTables:
         """
 
         tables = model.tables
+        store_missing_zero_rows(model, self._modules)
 
         def read(keys: Mapping[str, Keys]) -> Found:
             found = {}
@@ -242,14 +245,6 @@ class ModuleTables:
 
 def _chunks(rows: torch.Tensor) -> Iterator[tuple[Keys, Flat]]:
     yield np.arange(len(rows)), rows.to("cpu", torch.float32).numpy()
-
-
-def _with_zero_row(spec: TableSpec, given: Any, key: int) -> Any:
-    """Append a zero row for the padding key to the initial rows, so that lookups and exports match training."""
-    zeros = np.array([key]), np.zeros((1, spec.dim), np.float32)
-    if given is None:
-        return zeros
-    return lambda: itertools.chain(given() if callable(given) else [given], [zeros])
 
 
 def _for_rows(name: str, optimizer: OptimizerSpec) -> RowOptimizer:
