@@ -1,7 +1,7 @@
 """The rules for names of models, tensors and tables."""
 
 import unicodedata
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from paramserver.common.errors import Problem, shown
 
@@ -32,3 +32,9 @@ def name_problems(field: str, name: str) -> Iterator[Problem]:
         yield Problem(field, "printable characters, no space at the ends", shown(name))
     elif "/" in name or "\\" in name or name.startswith((".", "~")):
         yield Problem(field, "no path: no / or \\, no . or ~ at the start", shown(name))
+
+
+def full_name(given: str, names: Iterable[str]) -> str:
+    """Expand a name such as `user` to `sparse.user`, if exactly one of `names` ends with it."""
+    found = [name for name in names if f".{name}".endswith(f".{given}")]
+    return found[0] if len(found) == 1 else given

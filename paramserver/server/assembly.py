@@ -46,6 +46,11 @@ from paramserver.server.rpc.locks import LocksService
 from paramserver.server.rpc.node_client import WAITING, GrpcNodeClient
 from paramserver.server.rpc.orders import Orders
 from paramserver.server.rpc.pull import PullService
+from paramserver.server.rpc.reader.direct import DirectRows
+from paramserver.server.rpc.reader.models import Names
+from paramserver.server.rpc.reader.replicas import Replicas
+from paramserver.server.rpc.reader.routing import Router
+from paramserver.server.rpc.reader.service import ReaderService
 from paramserver.server.rpc.relay import Relay
 from paramserver.server.rpc.reshape import ReshapeService
 from paramserver.server.rpc.stream_capacity import StreamCapacity
@@ -208,10 +213,11 @@ class Assembly:
         )
         self.busy = OverloadPolicy(limits)
         self._watchers = Quota(limits.watchers_max, "clients watch this node", limits, self.busy)
+        puller = PullService(self.groups, self.shards, freshness, limits, self.busy)
         self.data = DataService(
             leaders=self.shards,
             groups=self.groups,
-            puller=PullService(self.groups, self.shards, freshness, limits, self.busy),
+            puller=puller,
             cluster=cluster,
             limits=limits,
             busy=self.busy,
@@ -219,6 +225,19 @@ class Assembly:
             lanes=network.lane_listener,
             post=network.send_message,
             lacking=network.nodes_without,
+        )
+        router, rows, pace = Router(self.groups, network.unary), self.data.rows, self.data.pace
+        names = Names(catalogue, freshness, router)
+        self._reader = ReaderService(
+            names=names,
+            direct=DirectRows(names, router, freshness, rows, pace, self.load),
+            replicas=Replicas(router, puller, rows, pace, self.load, cluster),
+            room=self.data.writing,
+            pace=pace,
+            busy=self.busy,
+            load=self.load,
+            cluster_name="" if network.charter is None else network.charter.identity.name,
+            patience=network.unary.patience,
         )
         self._locks = LocksService(self.catalogue_leader, catalogue, wall)
         self.admin = AdminService(
@@ -273,6 +292,7 @@ class Assembly:
                 token_digest="" if charter is None else read_terms(charter.terms).token_digest,
             ).handlers(when_open, always=clients),
             self.data.handlers(clients),
+            self._reader.handlers(when_open),
             self._locks.handlers(when_open),
             WatchService(
                 self.board, self._watchers, node=me.node, address=me.address, cluster=me.cluster, zone=me.zone

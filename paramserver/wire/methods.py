@@ -1,11 +1,16 @@
-"""Lists each RPC of `paramserver.proto` with the role that it requires. Everything else comes from the descriptor."""
+"""Lists each RPC of `paramserver.v1` with the role that it requires. Everything else comes from the descriptors."""
 
 from __future__ import annotations
 
 from enum import IntEnum, StrEnum
 from typing import Any
 
-from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1 import paramserver_pb2, reader_pb2
+
+STUBS: dict[str, Any] = {
+    service: stubs for stubs in (paramserver_pb2, reader_pb2) for service in stubs.DESCRIPTOR.services_by_name
+}
+"""The module with the messages of each service."""
 
 
 class Role(IntEnum):
@@ -33,6 +38,7 @@ class Method(StrEnum):
     def __new__(cls, name: str, role: Role = Role.ADMIN) -> Method:
         method = str.__new__(cls, name)
         service, _, call = name.partition("/")
+        pb = STUBS[service]
         described = pb.DESCRIPTOR.services_by_name[service].methods_by_name[call]
         method._value_, method.role, method.path = name, role, f"/{pb.DESCRIPTOR.package}.{name}"
         method.request = getattr(pb, described.input_type.name)
@@ -59,6 +65,11 @@ class Method(StrEnum):
     PIN_MODEL = "Catalogue/PinModel", Role.WORKER
     RELEASE_PIN = "Catalogue/ReleasePin", Role.WORKER
     DELETE_MODEL = "Catalogue/DeleteModel", Role.ADMIN
+
+    GET_ROWS = "Reader/GetRows", Role.READER
+    STREAM_ROWS = "Reader/StreamRows", Role.READER
+    GET_TENSORS = "Reader/GetTensors", Role.READER
+    STREAM_TENSORS = "Reader/StreamTensors", Role.READER
 
     PULL = "Data/Pull", Role.READER
     LOOKUP = "Data/Lookup", Role.READER

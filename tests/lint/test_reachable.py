@@ -9,7 +9,12 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 DIRECTORIES = {"paramserver": "paramserver", "consensus": "paramserver.consensus", "worker": "paramserver.worker"}
 PUBLIC = ("__main__", "aio", "errors", "flower", "jax", "keras", "lightning", "torch", "transformers", "vllm")
-STUBS = ("consensus.v1.consensus_pb2_grpc", "v1.standard.health_pb2_grpc", "v1.standard.reflection_pb2_grpc")
+STUBS = (
+    "consensus.v1.consensus_pb2_grpc",
+    "v1.reader_pb2_grpc",
+    "v1.standard.health_pb2_grpc",
+    "v1.standard.reflection_pb2_grpc",
+)
 ROOTS = (*PUBLIC, "wire.kernels", *STUBS)
 """The manual documents `wire.kernels`. The others are generated with the stubs that the package uses."""
 COMPUTED = {

@@ -23,6 +23,8 @@ from paramserver.processes.ports import ReservedPorts
 from paramserver.server.config import TOKEN_TRUST_MS_MIN
 from paramserver.server.security import gate
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1 import reader_pb2
+from paramserver.v1.reader_pb2_grpc import ReaderStub
 from tests.compat.archives import unpack
 from tests.process.node_helpers import needs_node, run_main
 from tests.process.raw_client import caught_up
@@ -65,7 +67,7 @@ def methods() -> dict[str, tuple[str, bool, bool]]:
     by_name["Health/Watch"] = ("/grpc.health.v1.Health/Watch", False, True)
     reflection = "ServerReflection/ServerReflectionInfo"
     by_name[reflection] = (f"/grpc.reflection.v1.{reflection}", True, True)
-    for service in pb.DESCRIPTOR.services_by_name.values():
+    for service in (*pb.DESCRIPTOR.services_by_name.values(), *reader_pb2.DESCRIPTOR.services_by_name.values()):
         for method in service.methods:
             streams = (method.client_streaming, method.server_streaming)
             by_name[f"{service.name}/{method.name}"] = (f"/{service.full_name}/{method.name}", *streams)
@@ -131,6 +133,27 @@ def test_the_node_example_uses_tls_and_tokens(cluster: Cluster, folder: Path) ->
         f'"values":{[1] * 10}'.replace(" ", "") in run_main(cluster.endpoints, "tensors", "for_node", **reader).stdout
     )
     assert "FORBIDDEN" in run_main(cluster.endpoints, "train", "for_node", "0", "1", **reader).stderr
+
+
+def test_reads_by_name_need_a_token_for_their_model(cluster: Cluster, folder: Path) -> None:
+    """A stream checks each of its models. The error does not reveal whether another model exists."""
+    tables = {"ids": paramserver.table(1, paramserver.sgd(1.0), max_rows=10)}
+    with paramserver.connect(cluster.endpoints) as client:
+        client.model("named", tables=tables)
+        client.model("hidden", tables=tables)
+
+    def read(tls: Tls, *names: str) -> list[object]:
+        keys = [reader_pb2.TableKeys(table="ids", keys=[1])]
+        requests = [reader_pb2.GetRowsRequest(model=name, tables=keys, bounded_ms=60_000) for name in names]
+        with open_channel(cluster.addresses[1], (), certificates_of(tls)) as channel:
+            return list(ReaderStub(channel).StreamRows(iter(requests)))
+
+    assert len(read(made(cluster, folder, "reader"), "named", "hidden", "hidden")) == 3
+    limited = made(cluster, folder, "reader", models="named*")
+    assert len(read(limited, "named", "named")) == 2
+    for other in ("hidden", "missing"):
+        with pytest.raises(grpc.RpcError, match="limited to models that match named"):
+            read(limited, "named", other)
 
 
 def test_tables_need_a_token_for_their_model(cluster: Cluster, folder: Path) -> None:

@@ -11,6 +11,7 @@ import numpy as np
 
 from paramserver.common.checksum import crc32c
 from paramserver.common.listing import listed
+from paramserver.common.names import full_name as full_name
 from paramserver.numerics.tables.keys import Keys
 from paramserver.numerics.tables.spec import MEMBER_BITS, Member, TableSpec
 from paramserver.worker.errors import InvalidArgument
@@ -46,12 +47,6 @@ def places(tables: Iterable[TableSpec]) -> dict[str, Place]:
         for table in tables
         for at, one in enumerate(table.separate)
     }
-
-
-def full_name(given: str, names: Iterable[str]) -> str:
-    """Expand a name such as `user` to `sparse.user`, if exactly one of `names` ends with it."""
-    found = [name for name in names if f".{name}".endswith(f".{given}")]
-    return found[0] if len(found) == 1 else given
 
 
 def place_of(name: str, tables: Sequence[TableSpec]) -> Place:

@@ -9,6 +9,7 @@ Training and reading:
 - `tables`, `rank_values`: lookups in embedding tables, and small per-rank values.
 - `prepared`, `prepared_lane`, `local_rows`: lookups on prepared connections.
 - `read_meter`: counts and times the reads that use gRPC.
+- `reader`: the `Reader` service, which reads rows and tensors by name for clients in other languages.
 - `watch`: announces leaders to clients.
 - `health`, `reflection`: gRPC's standard health check and reflection.
 

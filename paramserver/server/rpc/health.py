@@ -9,11 +9,11 @@ import grpc
 
 from paramserver.common.errors import Reason, Refusal
 from paramserver.server.rpc.calls import Context, MethodHandlers
-from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1.standard.health_pb2 import HealthCheckRequest, HealthCheckResponse
+from paramserver.wire.methods import STUBS
 
 SERVICE = "grpc.health.v1.Health"
-CHECKED = frozenset({"", *(service.full_name for service in pb.DESCRIPTOR.services_by_name.values())})
+CHECKED = frozenset({"", *(f"paramserver.v1.{service}" for service in STUBS)})
 """The names that a caller may ask about. The empty name stands for the server."""
 REUSE_S = 1.0
 """How long callers share the result of a readiness check, which queries other nodes."""

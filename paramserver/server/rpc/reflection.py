@@ -8,13 +8,13 @@ import grpc
 import grpc.aio
 
 from paramserver.server.rpc.calls import Context, MethodHandlers, parse
-from paramserver.v1 import paramserver_pb2
+from paramserver.v1 import paramserver_pb2, reader_pb2
 from paramserver.v1.standard import health_pb2, reflection_pb2
 from paramserver.v1.standard.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
 
 SERVICES = ("grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection")
 """Many tools still call v1alpha, whose messages are the same on the wire."""
-FILES: tuple[Any, ...] = (paramserver_pb2.DESCRIPTOR, health_pb2.DESCRIPTOR, reflection_pb2.DESCRIPTOR)
+FILES: tuple[Any, ...] = tuple(one.DESCRIPTOR for one in (paramserver_pb2, reader_pb2, health_pb2, reflection_pb2))
 """None of these files imports another or has extensions."""
 
 

@@ -1,12 +1,12 @@
-"""`Method` lists exactly the RPCs of paramserver.proto."""
+"""`Method` lists exactly the RPCs of paramserver.proto and reader.proto."""
 
 from paramserver.server.catalogue.state import TokenRole
-from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.v1 import paramserver_pb2, reader_pb2
 from paramserver.wire.methods import Method, Role
 
 
 def test_every_rpc_is_listed_with_its_messages():
-    services = pb.DESCRIPTOR.services_by_name.values()
+    services = [one for stubs in (paramserver_pb2, reader_pb2) for one in stubs.DESCRIPTOR.services_by_name.values()]
     described = {
         f"/{service.full_name}/{one.name}": (one.input_type, one.output_type)
         for service in services

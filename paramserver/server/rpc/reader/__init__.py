@@ -1,0 +1,9 @@
+"""The `Reader` service, which reads a model's rows and tensors by name at any server.
+
+- `service`: the calls, with their checks and limits. Start here.
+- `models`: finds the model that has a name now.
+- `reads`: checks a request, divides it among the groups, and encodes the response.
+- `replicas`: fetches the pieces of a read at one version, from this node's replicas or from other nodes.
+- `direct`: the short path for rows that this node has.
+- `routing`, `attempts`: choose a group's replica, and repeat a failed read.
+"""

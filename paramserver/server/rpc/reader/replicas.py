@@ -1,0 +1,199 @@
+"""Fetches the pieces of a read from the data groups, at one version unless the model is asynchronous.
+
+Another node gets each piece as a `Lookup` or a `Pull` with one frame, so it may run an older release.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import defaultdict
+from collections.abc import Awaitable, Iterable, Sequence
+from dataclasses import field
+from functools import partial
+from typing import Any
+
+import numpy as np
+from google.protobuf.message import Message
+
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal
+from paramserver.consensus.core.dataclass import dataclass
+from paramserver.consensus.core.interface import GroupId, NodeId
+from paramserver.numerics.tables.keys import HASH, Hashes
+from paramserver.server.observe.load import Load
+from paramserver.server.rpc.freshness import HINT
+from paramserver.server.rpc.local_rows import LocalRows
+from paramserver.server.rpc.pace import Pace
+from paramserver.server.rpc.pull import PullRequirement, PullService
+from paramserver.server.rpc.reader.models import NamedModel
+from paramserver.server.rpc.reader.routing import Router
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.methods import Method
+from paramserver.wire.prepared import EXACT, LINEARIZABLE, Request
+from paramserver.wire.table_frames import pack_keys
+
+CALLS_MAX = 8
+"""The most calls that one read has in flight per group."""
+_NO_HASHES = np.empty(0, HASH)
+
+
+@dataclass(slots=True, eq=False)
+class Piece:
+    """A block of weights, or the rows of `hashes` in the part with this block number.
+
+    `hashes` has the ascending hashes of each table, by its position. Fetching sets the last three fields.
+    """
+
+    group: GroupId
+    block: int
+    size_bytes: int
+    hashes: dict[int, Hashes] | None = None
+    payload: bytes | memoryview = b""
+    version: int = 0
+    age_ms: int = 0
+
+
+@dataclass(slots=True)
+class Progress:
+    """What one stream has returned of one model, so that it never goes back.
+
+    One replica's state only advances. Another replica may be behind it, even within a staleness limit, so the first
+    read there is linearizable.
+    """
+
+    model: int = 0
+    version: int = 0
+    """Every block and part has this version, or will reach it."""
+    sources: dict[GroupId, NodeId] = field(default_factory=dict)
+    """The node that served each group last."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Wanted:
+    """The conditions of one attempt to read. `timeout_s` limits how long each replica may be silent."""
+
+    model: NamedModel
+    progress: Progress
+    bounded_ms: int
+    timeout_s: float
+
+
+class Replicas:
+    def __init__(
+        self, router: Router, puller: PullService, rows: LocalRows, pace: Pace, load: Load, cluster: bytes
+    ) -> None:
+        self._router = router
+        self._puller = puller
+        self._rows = rows
+        self._pace = pace
+        self._load = load
+        self._cluster = cluster
+
+    async def fetch(self, pieces: Sequence[Piece], wanted: Wanted) -> int:
+        """Fill the pieces, and return their lowest version. Raises `Refusal`, with GONE if training overtook them."""
+        await self._from_groups(pieces, wanted, None)
+        lowest = min((piece.version for piece in pieces), default=wanted.progress.version)
+        if not wanted.model.spec.mode.asynchronous:
+            await self._from_groups([piece for piece in pieces if piece.version > lowest], wanted, lowest)
+            wanted.progress.version = lowest
+        return lowest
+
+    async def _from_groups(self, pieces: Sequence[Piece], wanted: Wanted, exact: int | None) -> None:
+        by_group = defaultdict(list)
+        for piece in pieces:
+            by_group[piece.group].append(piece)
+        await _together(
+            self._router.ask(group, partial(self._from_node, own, wanted, exact)) for group, own in by_group.items()
+        )
+
+    async def _from_node(self, pieces: Sequence[Piece], wanted: Wanted, exact: int | None, node: NodeId) -> None:
+        """Fetch all pieces of one group from one replica, at the version `exact` or else at a recent one."""
+        group, model, sources = pieces[0].group, wanted.model, wanted.progress.sources
+        bounded_ms = wanted.bounded_ms if exact is None and sources.get(group, node) == node else 0
+        need = PullRequirement(
+            group=group,
+            model=model.model,
+            generation=model.generation,
+            placement_epoch=model.placement_epoch,
+            blocks=tuple(piece.block for piece in pieces),
+            version=wanted.progress.version if exact is None else exact,
+            exact=exact is not None,
+            linearizable=exact is None and not bounded_ms,
+            bounded_ms=bounded_ms,
+        )
+        if node != self._router.node:
+            await self._forward(pieces, need, wanted, node)
+        else:
+            await (self._pull_here if pieces[0].hashes is None else self._look_up_here)(pieces, need, wanted)
+            self._load.stream(group, model.model).pulled(sum(piece.size_bytes for piece in pieces))
+        sources[group] = node
+
+    async def _forward(self, pieces: Sequence[Piece], need: PullRequirement, wanted: Wanted, node: NodeId) -> None:
+        waiting = iter(pieces)
+
+        async def call_in_turn() -> None:
+            for piece in waiting:
+                frame = await self._router.call(node, *self._call_for(piece, need, wanted.model), wanted.timeout_s)
+                header, payload = frame.header, frame.payload
+                if len(payload) != piece.size_bytes or crc32c(payload) != header.crc:
+                    raise Refusal(Reason.CHECKSUM, f"block {piece.block} arrived corrupt from node {node}")
+                _fill(piece, payload, header.version, header.age_ms)
+
+        await _together(call_in_turn() for _ in pieces[:CALLS_MAX])
+
+    def _call_for(self, piece: Piece, need: PullRequirement, model: NamedModel) -> tuple[Method, Message]:
+        fields: dict[str, Any] = {
+            "cluster": self._cluster,
+            "group": need.group,
+            "model": need.model,
+            "generation": need.generation,
+            "placement_epoch": need.placement_epoch,
+            "version" if need.exact else "min_version": need.version,
+            "linearizable": need.linearizable,
+            "bounded_ms": need.bounded_ms,
+        }
+        if piece.hashes is None:
+            return Method.PULL, pb.PullRequest(blocks=[piece.block], **fields)
+        keys = pack_keys([piece.hashes.get(position, _NO_HASHES) for position in range(len(model.spec.tables))])
+        return Method.LOOKUP, pb.LookupRequest(block=piece.block, keys=keys, **fields)
+
+    async def _pull_here(self, pieces: Sequence[Piece], need: PullRequirement, wanted: Wanted) -> None:
+        async with contextlib.aclosing(self._puller.frames(need, wanted.timeout_s)) as frames:
+            for piece in pieces:
+                frame = await anext(frames)
+                _fill(piece, frame.payload, frame.version, frame.age_ms)
+                await self._pace.turn()
+
+    async def _look_up_here(self, pieces: Sequence[Piece], need: PullRequirement, wanted: Wanted) -> None:
+        flags = EXACT if need.exact else LINEARIZABLE if need.linearizable else 0
+        part = wanted.model.groups.index(need.group)
+        for piece in pieces:
+            assert piece.hashes is not None
+            request = Request(flags, need.bounded_ms, [(part, need.version, 0)], (), (), list(piece.hashes.items()))
+            try:
+                async with asyncio.timeout(wanted.timeout_s):
+                    rows = await self._rows.later(wanted.model.tables, request, reserve=_already_reserved)
+            except TimeoutError:
+                message = f"node {self._router.node} could not confirm and read group {need.group} in time"
+                raise Refusal(Reason.UNCONFIRMED, message, hint=HINT, group=need.group) from None
+            _fill(piece, rows.values.data, rows.parts[0].version, rows.age_ms)
+
+
+async def _already_reserved(_size_bytes: int) -> None:
+    """The service holds the memory of the complete response."""
+
+
+def _fill(piece: Piece, payload: bytes | memoryview, version: int, age_ms: int) -> None:
+    # A second read at an exact version reports no age, so the age of the first read remains.
+    piece.payload, piece.version, piece.age_ms = payload, version, age_ms or piece.age_ms
+
+
+async def _together(work: Iterable[Awaitable[None]]) -> None:
+    """Run the work concurrently. The first error cancels the rest."""
+    tasks = [asyncio.ensure_future(one) for one in work]
+    try:
+        await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
