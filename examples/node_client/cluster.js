@@ -1,19 +1,15 @@
 // Connects to a cluster, finds the leader of each group, and repeats failed calls. See docs/protocol.md.
 
-import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
-import { fileURLToPath } from "node:url";
 import grpc from "@grpc/grpc-js";
-import protoLoader from "@grpc/proto-loader";
+import { clientArguments, clusterNameOf, load, metadataOf } from "./connection.js";
 import { crc32c } from "./formats.js";
 
-const PROTO = fileURLToPath(new URL("../../proto/paramserver/v1/paramserver.proto", import.meta.url));
-const definition = protoLoader.loadSync(PROTO, { keepCase: true, longs: Number, enums: String, defaults: true });
+const definition = load("paramserver.proto");
 const { deserialize: decodeDetail } = definition["paramserver.v1.ErrorDetail"];
 
 const ATTEMPT_MS = 15_000;
-export const PATIENCE_MS = 120_000;
-const OPTIONS = { "grpc.max_reconnect_backoff_ms": 1000, "grpc.enable_http_proxy": 0 };
+const PATIENCE_MS = 120_000;
 const RETRIED_CODES = ["UNAVAILABLE", "DEADLINE_EXCEEDED", "CANCELLED", "INTERNAL", "UNKNOWN"];
 const RETRIED_REASONS = ["BUSY", "DISK_FULL", "CHECKSUM", "VIEW_CHANGED", "SUPERSEDED"];
 
@@ -32,16 +28,21 @@ export class CallError extends Error {
 
 export class Cluster {
   #addresses;
-  #credentials = grpc.credentials.createInsecure();
-  #options = { ...OPTIONS };
-  #metadata = new grpc.Metadata();
+  #environment;
+  #metadata;
   #clients = new Map();
   #leaders = new Map();
 
-  /** `servers` lists some of the cluster's addresses. TLS and the token come from the variables of the Python client. */
+  /** `servers` lists some of the cluster's addresses. If a cluster name is set, the servers of other clusters are skipped. */
   static async connect(servers, environment = process.env) {
     const cluster = new Cluster(servers, environment);
-    const described = await cluster.retry(0, (address) => cluster.unary(address, "Catalogue/DescribeCluster", {}));
+    const [name, foreign] = [clusterNameOf(environment), new Set()];
+    const described = await cluster.retry(0, async (address) => {
+      const found = await cluster.unary(address, "Catalogue/DescribeCluster", {});
+      if (!name || found.name === name) return found;
+      if (foreign.add(address).size === new Set(servers).size) throw new Error(`no server has the cluster name "${name}"`);
+      throw new CallError("FAILED_PRECONDITION", `${address} belongs to the cluster "${found.name}"`, { reason: "WRONG_CLUSTER" });
+    });
     cluster.id = described.cluster;
     cluster.#metadata.set("paramserver-cluster-bin", described.cluster);
     if (described.founding.length) cluster.#metadata.set("paramserver-founding-bin", described.founding);
@@ -51,12 +52,8 @@ export class Cluster {
 
   constructor(servers, environment) {
     this.#addresses = [...servers];
-    const { PARAMSERVER_TLS_CA: ca, PARAMSERVER_TLS_KEY: key, PARAMSERVER_TLS_CERT: certificate } = environment;
-    const { PARAMSERVER_TLS_SERVER_NAME: serverName, PARAMSERVER_ACCESS_TOKEN: token } = environment;
-    if (!ca) return;
-    this.#credentials = grpc.credentials.createSsl(...[ca, key, certificate].map((path) => readFileSync(path)));
-    if (serverName) this.#options["grpc.ssl_target_name_override"] = serverName;
-    if (token) this.#metadata.set("authorization", `Bearer ${token}`);
+    this.#environment = environment;
+    this.#metadata = metadataOf(environment);
   }
 
   #learn({ nodes, groups }) {
@@ -79,7 +76,8 @@ export class Cluster {
         return result;
       } catch (error) {
         const { reason, leader_address, retry_after_ms = 0 } = error.detail ?? {};
-        if (!(RETRIED_CODES.includes(error.code) || RETRIED_REASONS.includes(reason)) || Date.now() > deadline) throw error;
+        const triesAnother = RETRIED_CODES.includes(error.code) || reason === "WRONG_CLUSTER";
+        if (!(triesAnother || RETRIED_REASONS.includes(reason)) || Date.now() > deadline) throw error;
         await sleep(Math.max(retry_after_ms, Math.random() * Math.min(1000, 5 * 2 ** failures)));
         if (leader_address) address = leader_address;
         else if (!RETRIED_REASONS.includes(reason)) address = this.#addresses[failures % this.#addresses.length];
@@ -124,7 +122,7 @@ export class Cluster {
   #start(address, method, kind, requests, ...callback) {
     const [service, name] = method.split("/");
     const { path, requestSerialize, responseDeserialize } = definition[`paramserver.v1.${service}`][name];
-    if (!this.#clients.has(address)) this.#clients.set(address, new grpc.Client(address, this.#credentials, this.#options));
+    if (!this.#clients.has(address)) this.#clients.set(address, new grpc.Client(...clientArguments(address, this.#environment)));
     const settings = [this.#metadata.clone(), { deadline: Date.now() + ATTEMPT_MS }];
     return this.#clients.get(address)[kind](path, requestSerialize, responseDeserialize, ...requests, ...settings, ...callback);
   }

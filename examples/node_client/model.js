@@ -1,6 +1,5 @@
-// Reads a model's tensors and the rows of its tables. See docs/protocol.md.
+// Reads a worker's tensors and rows directly from the groups, so that they include the worker's own pushes. See docs/protocol.md.
 
-import { PATIENCE_MS } from "./cluster.js";
 import { blocksOf, bytesOf, hashesIn, layoutOf, locate, packKeys, tablesOf } from "./formats.js";
 
 const PULL_BLOCKS = 64;
@@ -14,18 +13,17 @@ export class Model {
   }
 
   constructor(cluster, { model, generation, placement_epoch, spec, shards }) {
-    if (spec.mode === "PUBLISHED") throw new Error(`"${spec.name}" holds published weights, which this example cannot read`);
+    if (spec.mode !== "ASP" && spec.mode !== "SSP") throw new Error(`"${spec.name}" is not an ASP or SSP model`);
     Object.assign(this, { cluster, spec, shards, layout: layoutOf(spec), tables: tablesOf(spec) });
-    this.asynchronous = spec.mode === "ASP" || spec.mode === "SSP";
     /** The fields that name the model in every request to a data group. */
     this.identity = { cluster: cluster.id, model, generation, placement_epoch };
   }
 
-  /** Returns `{version, tensors}`, with `{shape, values}` for each name. `want` has fields of PullRequest. */
+  /** Returns `{tensors}`, with `{shape, values}` for each name. `want` has fields of PullRequest. */
   async tensors(want = NEWEST) {
     const flat = new Float32Array(this.layout.size);
-    const pull = (group, blocks) => async (wanted) => {
-      const frames = await this.read(group, "Data/Pull", { blocks, ...wanted });
+    const pull = async (group, blocks) => {
+      const frames = await this.read(group, "Data/Pull", { blocks, ...want });
       blocks.forEach((block, at) => {
         const { start, end } = this.layout.blocks[block];
         if (frames[at]?.header.block !== block || frames[at].payload.length !== 4 * (end - start)) {
@@ -33,50 +31,31 @@ export class Model {
         }
         bytesOf(flat).set(frames[at].payload, 4 * start);
       });
-      return frames.map(({ header }) => header.version);
     };
     const reads = this.shards.flatMap((shard) => chunks(blocksOf(shard), PULL_BLOCKS).map((some) => pull(shard.group, some)));
-    const version = await this.#atOneVersion(reads, want);
+    await all(reads);
     const named = this.layout.tensors.map(({ name, shape, start, end }) => [name, { shape, values: flat.subarray(start, end) }]);
-    return { version, tensors: Object.fromEntries(named) };
+    return { tensors: Object.fromEntries(named) };
   }
 
-  /** Returns `{version, rows}`, with a Float32Array for each key. `want` has fields of LookupRequest. */
+  /** Returns `{rows}`, with a Float32Array for each key. `want` has fields of LookupRequest. */
   async lookup(name, keys, want = NEWEST) {
     const { position, hashes } = locate(this.tables, name, keys);
     const [table, found] = [this.tables[position], new Map()];
-    const lookup = (part, some) => async (wanted) => {
-      const request = { block: this.layout.blocks.length + part, keys: packKeys(this.tables, position, some), ...wanted };
+    const lookup = async (part, some) => {
+      const request = { block: this.layout.blocks.length + part, keys: packKeys(this.tables, position, some), ...want };
       const frames = await this.read(this.shards[part].group, "Data/Lookup", request);
       const [payload, values] = [Buffer.concat(frames.map((frame) => frame.payload)), new Float32Array(some.length * table.dim)];
       if (payload.length !== values.byteLength) throw new Error(`the server did not send ${some.length} rows`);
       bytesOf(values).set(payload);
       some.forEach((hash, at) => found.set(hash, values.subarray(at * table.dim, (at + 1) * table.dim)));
-      return [frames[0].header.version];
     };
     const most = Math.min(LOOKUP_KEYS_MAX, Math.floor(LOOKUP_BYTES_MAX / (4 * table.dim)));
     const reads = this.shards.flatMap((_, part) =>
       chunks(hashesIn(table, hashes, part, this.shards.length), most).map((some) => lookup(part, some)),
     );
-    const version = await this.#atOneVersion(reads, want);
-    return { version, rows: hashes.map((hash) => found.get(hash)) };
-  }
-
-  /** Runs the reads, each of which returns the versions that it got, and repeats those that are ahead of the others. */
-  async #atOneVersion(reads, want) {
-    if (!reads.length) return null;
-    if (this.asynchronous && "version" in want) throw new Error("the blocks of an asynchronous model share no version");
-    for (const deadline = Date.now() + PATIENCE_MS; ; ) {
-      const versions = await all(reads.map((read) => read(want)));
-      const version = versions.flat().reduce((lowest, one) => Math.min(lowest, one));
-      if (this.asynchronous) return version;
-      try {
-        await all(reads.filter((_, at) => versions[at].some((one) => one > version)).map((read) => read({ version })));
-        return version;
-      } catch (error) {
-        if (error.detail?.reason !== "GONE" || Date.now() > deadline) throw error;
-      }
-    }
+    await all(reads);
+    return { rows: hashes.map((hash) => found.get(hash)) };
   }
 
   read(group, method, fields) {

@@ -18,7 +18,6 @@ export class Worker {
 
   /** Claims the rank. `step` is then the number of this rank's pushes that every block has applied. */
   static async claim(model, rank) {
-    if (!model.asynchronous) throw new Error(`"${model.spec.name}" is not an ASP or SSP model`);
     const worker = new Worker();
     worker.#model = model;
     await worker.#claim(rank);

@@ -15,6 +15,7 @@ from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics.tables import batches, keys
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.server.rpc.limits import Limits
+from paramserver.server.rpc.reader import attempts, reads
 from paramserver.wire import table_frames
 from paramserver.wire.frames import PAYLOAD_BYTES_MAX
 from tests.docs.protocol_vectors import PAGE, VECTORS
@@ -72,6 +73,10 @@ def test_limits():
     for phrase in (
         f"up to {Limits().pull_blocks_max:,} of its `blocks`",
         f"{table_frames.LOOKUP_KEYS_MAX:,} hashes, and ask for {table_frames.LOOKUP_BYTES_MAX >> 20} MiB",
+        f"{table_frames.LOOKUP_KEYS_MAX:,} keys and list {reads.ENTRIES_MAX:,} tables",
+        f"at most {reads.RESPONSE_BYTES_MAX:,} bytes of values",
+        f"up to {reads.TENSOR_BYTES_MAX >> 20} MiB per request",
+        f"other replicas for up to {attempts.PATIENCE_S:g} s",
         f"A frame holds at most {PAYLOAD_BYTES_MAX >> 20} MiB",
         f"{table_frames.STEP_BYTES_MAX >> 20} MiB of rows",
     ):

@@ -5,9 +5,11 @@ import { createInterface } from "node:readline";
 import { Cluster } from "../../examples/node_client/cluster.js";
 import * as formats from "../../examples/node_client/formats.js";
 import { Model } from "../../examples/node_client/model.js";
+import { Reader } from "../../examples/node_client/reader.js";
 import { Worker } from "../../examples/node_client/worker.js";
 
 const cluster = await Cluster.connect(process.argv[2].split(","));
+const reader = new Reader(process.argv[2].split(","));
 let model, worker;
 
 /** Adds 1 to column `rank` of every tensor and of the rows of `keys`, because the rate is 1. */
@@ -27,6 +29,8 @@ const COMMANDS = {
   open: async (name) => void (model = await Model.open(cluster, name)),
   tensors: (want) => model.tensors(want),
   lookup: (table, keys, want) => model.lookup(table, keys.map(BigInt), want),
+  getTensors: (name) => reader.tensors(name),
+  getRows: (name, table, keys) => reader.rows(name, table, keys.map(BigInt)),
   claim: async (rank) => (worker = await Worker.claim(model, rank)).step,
   close: () => worker.close(),
   push: (gradients, rows) => worker.push(gradients, rows),
@@ -80,3 +84,4 @@ for await (const line of createInterface({ input: process.stdin })) {
   }
 }
 cluster.close();
+reader.close();

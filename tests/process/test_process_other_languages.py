@@ -18,7 +18,10 @@ from paramserver import LINEARIZABLE
 from paramserver.admin.status import ask_cluster, block_states
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.net.channels import open_channel
+from paramserver.net.one_cluster import NAME_VARIABLE
 from paramserver.numerics.tables.spec import Member
+from paramserver.v1.reader_pb2 import GetRowsRequest, TableKeys
+from paramserver.v1.reader_pb2_grpc import ReaderStub
 from paramserver.v1.standard.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from paramserver.v1.standard.health_pb2_grpc import HealthStub
 from paramserver.v1.standard.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
@@ -124,10 +127,12 @@ def test_reads_and_pushes_are_bit_identical_to_pythons(client, node):
     node("close")
     expected, found = ours.pull(consistency=LINEARIZABLE), node("tensors")["tensors"]
     assert found == {name: {"shape": list(shapes[name]), "values": expected[name].tobytes().hex()} for name in shapes}
+    assert node("getTensors", "by node")["tensors"] == found
     for name, own in keys.items():
         asked = [*own, 5] if name in "ab" else [*own, -(2**63), 2**63 - 1]
         rows = ours.tables[name].lookup(np.array(asked), consistency=LINEARIZABLE)
         assert "".join(node("lookup", name, list(map(str, asked)))["rows"]) == rows.tobytes().hex(), name
+        assert "".join(node("getRows", "by node", name, list(map(str, asked)))["rows"]) == rows.tobytes().hex(), name
 
 
 @needs_node
@@ -141,7 +146,6 @@ def test_a_read_of_a_synchronous_model_has_one_version(cluster, client, node, mo
     send = RowStep.next_frame
     monkeypatch.setattr(RowStep, "next_frame", lambda self: None if self._number else send(self))
     model.push(step[0], rows=step[1])
-    node("open", "steps")
     first = client.describe("steps").shards[0].group
     number = client.describe("steps").model
 
@@ -150,11 +154,9 @@ def test_a_read_of_a_synchronous_model_has_one_version(cluster, client, node, mo
         return {one.version for (group, _), own in states.items() if group == first for one in own.values()} == {2}
 
     cluster.wait_for(is_ahead, "a part of step 1", 100)
-    tensors, rows = node("tensors"), node("lookup", "ids", KEYS)
+    tensors, rows = node("getTensors", "steps"), node("getRows", "steps", "ids", KEYS)
     assert (tensors["version"], set(floats(tensors["tensors"]["w"]["values"]))) == (1, {1})
     assert (rows["version"], set(floats("".join(rows["rows"])))) == (1, {1})
-    with pytest.raises(NodeError, match="GONE"):
-        node("tensors", {"version": 0})
     model.close(release=False)
 
 
@@ -186,6 +188,30 @@ def test_the_commands_of_the_example(cluster, client):
     assert printed == {"version": 2, "rows": [[0, 0, 0]] * 2}
     failed = run_main(cluster.endpoints, "tensors", "missing")
     assert (failed.returncode, failed.stderr.partition(":")[0]) == (1, "NOT_FOUND")
+
+
+@needs_node
+def test_the_example_skips_the_servers_of_another_cluster(cluster, client):
+    """The first address belongs to a cluster without a name, which has a model of the same name."""
+    counter(client, "twice", paramserver.asp())
+    with Cluster(1, options=ServerOptions(flags=(*SMALL.flags, *CALM, "--cluster-name", "production"))) as named:
+        with paramserver.connect(named.endpoints, timeout=100) as other:
+            model = counter(other, "twice", paramserver.asp())
+            model.tables["ids"].write([7], np.float32([[1, 2, 3]]))
+            both, production = f"{cluster.addresses[1]},{named.endpoints}", {NAME_VARIABLE: "production"}
+            assert json.loads(run_main(both, "rows", "twice", "ids", "7", **production).stdout)["rows"] == [[1, 2, 3]]
+            assert run_main(both, "train", "twice", "0", "1", **production).returncode == 0
+            assert (model.pull(consistency=LINEARIZABLE)["w"] == 1).all()
+    for words in (("tensors", "twice"), ("train", "twice", "0", "1")):
+        assert "production" in run_main(cluster.endpoints, *words, **production).stderr
+
+
+def test_one_stream_serves_pipelined_requests_in_order(cluster, client):
+    model = counter(client, "pipelined", paramserver.asp())
+    model.tables["ids"].write(KEYS, np.float32(KEYS).repeat(RANKS).reshape(-1, RANKS))
+    requests = [GetRowsRequest(model="pipelined", tables=[TableKeys(table="ids", keys=[key])]) for key in KEYS]
+    with open_channel(cluster.addresses[2]) as channel:
+        assert [one.tables[0].values[0] for one in ReaderStub(channel).StreamRows(iter(requests))] == KEYS.tolist()
 
 
 @needs_node
@@ -231,6 +257,7 @@ def test_reflection_describes_every_service(cluster, version):
         ServerReflectionRequest(file_containing_symbol="paramserver.v1.Data.Pull"),
         ServerReflectionRequest(file_containing_symbol="grpc.health.v1.Health"),
         ServerReflectionRequest(file_by_filename="paramserver/v1/paramserver.proto"),
+        ServerReflectionRequest(file_containing_symbol="paramserver.v1.Reader"),
         ServerReflectionRequest(file_containing_symbol="paramserver.v1.Nothing"),
         ServerReflectionRequest(),
     ]
@@ -242,7 +269,8 @@ def test_reflection_describes_every_service(cluster, version):
     standard = {"grpc.health.v1.Health", "grpc.reflection.v1.ServerReflection"}
     assert services == {one.path.split("/")[1] for one in Method} | standard
     files = [FileDescriptorProto.FromString(one.file_descriptor_response.file_descriptor_proto[0]) for one in found]
-    assert [one.package for one in files] == ["paramserver.v1", "grpc.health.v1", "paramserver.v1"]
+    assert [one.package for one in files] == ["paramserver.v1", "grpc.health.v1", "paramserver.v1", "paramserver.v1"]
+    assert (files[-1].name, files[-1].dependency) == ("paramserver/v1/reader.proto", [])
     assert {one.error_response.error_code for one in (unknown, empty)} == {grpc.StatusCode.NOT_FOUND.value[0]}
 
 
