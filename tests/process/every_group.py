@@ -18,6 +18,7 @@ class EveryGroupCluster(Cluster):
 def divide_all_tables(patch):
     patch(table_groups, "usable_parts", len)
     patch(table_groups, "SMALL_BYTES", 0)
+    patch(table_groups, "DATA_REPLICAS", 1)
 
 
 if __name__ == "__main__":

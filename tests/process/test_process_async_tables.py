@@ -17,6 +17,7 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.simulation.table_reference import ReferenceTable
 from paramserver.worker.checkpoint import files
 from paramserver.worker.push.row_step import RowStep
+from tests.process.every_group import EveryGroupCluster
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
@@ -28,7 +29,7 @@ DENSE = {"w": np.zeros(RANKS, np.float32)}
 
 @pytest.fixture(scope="module")
 def cluster():
-    with Cluster(options=ServerOptions(flags=(*SMALL.flags, *CALM))) as running:
+    with EveryGroupCluster(options=ServerOptions(flags=(*SMALL.flags, *CALM))) as running:
         yield running
 
 

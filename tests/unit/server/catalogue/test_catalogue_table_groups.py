@@ -38,14 +38,14 @@ def test_each_server_leads_one_part(servers, groups, parts):
 
 
 @pytest.mark.parametrize(("servers", "parts"), [(1, 1), (3, 1), (6, 2), (12, 4)])
-def test_each_server_holds_one_part_of_a_model_for_many_asynchronous_workers(servers, parts):
+@pytest.mark.parametrize("ranks", [1, 15, 16, 64])
+def test_each_server_holds_one_part_of_an_asynchronous_model(servers, parts, ranks):
     layout = layout_of(servers, 12)
-    many = replace(SPEC, ranks=16, mode=Mode.ASP)
-    chosen = table_groups.choose(layout, {}, table_groups.part_counts(many, layout)[0])
+    spec = replace(SPEC, ranks=ranks, mode=Mode.ASP)
+    chosen = table_groups.choose(layout, {}, table_groups.part_counts(spec, layout)[0])
     assert len(chosen) == parts
     assert sorted(node for group in chosen for node in layout[group]) == list(range(1, servers + 1))
-    for other in (replace(many, ranks=15), replace(SPEC, ranks=16)):
-        assert table_groups.part_counts(other, layout)[0] == servers
+    assert table_groups.part_counts(replace(SPEC, ranks=ranks), layout)[0] == servers
 
 
 SMALL = replace(SPEC, tables=(paramserver.table(16, paramserver.sgd(1.0), max_rows=200_000).named("ids"),))
