@@ -19,19 +19,19 @@ from typing import Any
 import numpy as np
 
 from benchmarks.clients.openers import OPENERS
-from benchmarks.clients.workload import DIM, ROWS, VALUES, Operation, Point
+from benchmarks.clients.workload import ROWS, SYNCHRONOUS, Operation, Point
 
 THREADS_MAX = 1024
-BATCHES = 64
-"""Each client draws this many batches of keys before a burst, and then cycles through them."""
+BATCHES = 256
+"""Each client draws this many batches of keys when it opens, and then cycles through them."""
 
 
 def _repeat(
-    point: Point, gradient: np.ndarray, until_s: float, start: threading.Barrier, operation: Operation, keys: np.ndarray
+    point: Point, gradient: np.ndarray, seconds: float, start: threading.Barrier, operation: Operation, keys: np.ndarray
 ) -> list[float]:
     start.wait()  # Otherwise, the first clients would keep the process from starting the others.
     times = [time.perf_counter()]
-    while len(times) == 1 or times[-1] < until_s:
+    while len(times) == 1 or _continues(point, seconds, times):
         batch = keys[len(times) % len(keys)]
         rows = operation(batch, gradient)
         times.append(time.perf_counter())
@@ -44,21 +44,25 @@ def _respond(value: Any) -> None:
     print(f"\n@{json.dumps(value)}", flush=True)
 
 
+def _continues(point: Point, seconds: float, times: list[float]) -> bool:
+    if point.workload in SYNCHRONOUS:
+        return len(times) <= seconds * SYNCHRONOUS[point.workload]
+    return times[-1] - times[0] < seconds
+
+
 def main(system: str, address: str, first: str, stride: str) -> None:
     opener, threads = OPENERS[system](address), ThreadPoolExecutor(THREADS_MAX)
-    random, opened, clients = np.random.default_rng(int(first)), None, list[Operation]()
+    random, opened = np.random.default_rng(int(first)), None
     _respond(opener.server_pids)
     for order in map(json.loads, sys.stdin):
         if (point := Point(*order["point"])) != opened:
-            opened, clients = (
-                point,
-                list(threads.map(opener.prepare(point), range(int(first), point.clients, int(stride)))),
-            )
-        gradient = random.standard_normal(VALUES if point.workload == "dense" else (point.keys, DIM), np.float32)
-        keys = random.integers(ROWS, size=(len(clients), BATCHES, point.keys))
-        start = threading.Barrier(len(clients) or 1)
-        repeat = partial(_repeat, point, gradient, time.perf_counter() + order["seconds"], start)
-        _respond([one for some in threads.map(repeat, clients, keys) for one in some])
+            counted = list(threads.map(opener.prepare(point), range(int(first), point.clients, int(stride))))
+            opened, clients = point, counted + opener.uncounted(point, int(first))
+            gradient = random.standard_normal(point.gradient_shape, np.float32)
+            keys = random.integers(ROWS, size=(len(clients), BATCHES, point.keys))
+        repeat = partial(_repeat, point, gradient, order["seconds"], threading.Barrier(len(clients) or 1))
+        durations = list(threads.map(repeat, clients, keys))
+        _respond([one for some in durations[: len(counted)] for one in some])
 
 
 if __name__ == "__main__":

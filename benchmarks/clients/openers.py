@@ -17,18 +17,7 @@ from typing import Any
 import numpy as np
 
 from benchmarks.clients import floor
-from benchmarks.clients.workload import (
-    BOUND_MS,
-    DIM,
-    RATE,
-    ROWS,
-    VALUES,
-    Operation,
-    Point,
-    Store,
-    initial_rows,
-    on_store,
-)
+from benchmarks.clients.workload import DIM, RATE, ROWS, Operation, Point, Store, initial_rows, on_store
 
 TIMEOUT_S = 200
 
@@ -44,55 +33,28 @@ class Opener(ABC):
     def prepare(self, point: Point) -> Callable[[int], Operation]:
         """Close the earlier clients, and return a function that opens the client with a given number."""
 
+    def uncounted(self, point: Point, process: int) -> list[Operation]:
+        """Open the clients of this process that only add load."""
+        return []
+
 
 class Ours(Opener):
     _client: Any = None
-    _models = 0
+    _clients: Any = None
+    _points = 0
 
     def prepare(self, point: Point) -> Callable[[int], Operation]:
         import paramserver
+        from benchmarks.clients.ours import Clients
 
         if self._client is not None:
             self._client.close(release=False)
-        self._client = client = paramserver.connect(self.address, timeout=TIMEOUT_S)
-        tables = {"t": paramserver.table(DIM, paramserver.adagrad(RATE), max_rows=2 * ROWS)}
-        ranks = point.clients // point.models
-        if point.only_reads:
-            for one in range(point.models):
-                client.model(f"readers-{one}", tables=tables, initial_rows={"t": (np.arange(ROWS), initial_rows())})
-            consistency = paramserver.bounded(BOUND_MS) if point.workload == "bounded" else None
-            return lambda number: partial(_look_up, client.model(f"readers-{number // ranks}").tables["t"], consistency)
-        self._models += 1
+        self._client, self._points = paramserver.connect(self.address, timeout=TIMEOUT_S), self._points + 1
+        self._clients = clients = Clients(self._client, self.address, point, f"workers-{self._points}")
+        return clients.open
 
-        def model(number: int, *tensors: Any, **settings: Any) -> Any:
-            name, mode = f"workers-{self._models}-{number // ranks}", paramserver.asp()
-            return client.model(name, *tensors, ranks=ranks, rank=number % ranks, mode=mode, **settings)
-
-        if point.workload == "dense":
-            zeros = {"w": np.zeros(VALUES, np.float32)}
-            optimizer = paramserver.sgd(RATE)
-            return lambda number: partial(_push_pull, model(number, zeros, optimizer=optimizer, initial=zeros))
-        update = _update_rows if point.workload == "rows" else _update_rows_with_overlap
-        return lambda number: partial(update, model(number, tables=tables))
-
-
-def _look_up(table: Any, consistency: Any, keys: np.ndarray, _: np.ndarray) -> Any:
-    return table.lookup(keys, consistency=consistency)
-
-
-def _push_pull(model: Any, _: np.ndarray, gradient: np.ndarray) -> None:
-    model.push_pull({"w": gradient}).result()
-
-
-def _update_rows(model: Any, keys: np.ndarray, gradients: np.ndarray) -> None:
-    model.tables["t"].lookup(keys)
-    model.push(rows={"t": (keys, gradients)}).result()
-
-
-def _update_rows_with_overlap(model: Any, keys: np.ndarray, gradients: np.ndarray) -> None:
-    pushed = model.push(rows={"t": (keys, gradients)})
-    model.tables["t"].lookup(keys)
-    pushed.result()
+    def uncounted(self, point: Point, process: int) -> list[Operation]:
+        return [self._clients.table_worker(process)] if point.workload == "mixed" else []
 
 
 class Floor(Opener):

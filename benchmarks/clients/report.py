@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from statistics import median
 from typing import Any, TypeAlias
@@ -14,14 +15,30 @@ from paramserver.admin import sizing
 
 Bursts: TypeAlias = list[dict[str, float]]
 Result: TypeAlias = dict[str, Any]
-RELEASED = "72ae5b25"
+RELEASES = {"72ae5b25": "0.10.0", "2e2517bc": "0.11.0"}
 LABELS = {
     "ours": "paramserver",
-    RELEASED: "0.10.0",
+    **RELEASES,
     "floor": "floor",
     "rpc": "torch RPC",
     "redis": "Redis",
     "ray": "Ray",
+}
+READERS = ("lookup", "bounded", "mixed", "fields", "grpc")
+DENSE_SIZES = {"dense": "16 KiB", "block": "1 MiB", "blocks": "16 MiB"}
+DETAILS = {
+    "bounded": "`bounded`",
+    "overlap": "overlapped",
+    "mixed": "during pushes",
+    "fields": "eight tables",
+    "grpc": "plain gRPC",
+    "large": "large table",
+    "placed": "with positions",
+    "click": "eight tables and a dense layer",
+    "deepfm": "DeepFM",
+    "recommender": "DeepFM, synchronous",
+    "block": "synchronous",
+    "blocks": "synchronous",
 }
 SERVER_CORES = 1.4
 """The servers' usual share of the benchmark's two cores. The clients use the rest."""
@@ -44,14 +61,26 @@ def progress(point: Point, systems: dict[str, Bursts]) -> Iterator[str]:
             f"worst {max(one['worst_ms'] for one in bursts):.0f} ms; CPU ms: clients {clients:.2f}, "
             f"servers {servers:.2f}, busiest {busiest:.2f}; {sum(one['elections'] for one in bursts):.0f} elections"
         )
+    if len(systems) > 1:
+        yield "  CPU time, first / second (worst): servers {}, clients {}".format(*_cpu_ratios(systems))
+
+
+def _cpu_ratios(systems: dict[str, Bursts]) -> list[str]:
+    """Return the median and the worst ratio of the first system to the second, for the servers and the clients."""
+    first, second, *_ = systems.values()
+    ratios = [
+        [new[key] / old[key] for new, old in zip(first, second, strict=True)]
+        for key in ("servers_cpu_ms", "clients_cpu_ms")
+    ]
+    return [f"{median(own):.2f} ({max(own):.2f})" for own in ratios]
 
 
 def _label(name: str) -> str:
     workload, clients, keys, models = Point.parse(name)
-    who = f"{clients:,} {'reader' if workload in ('lookup', 'bounded') else 'worker'}{'s' * (clients > 1)}"
-    what = "16 KiB" if workload == "dense" else f"{keys:,} key{'s' * (keys > 1)}"
+    who = f"{clients:,} {'reader' if workload in READERS else 'worker'}{'s' * (clients > 1)}"
+    what = DENSE_SIZES.get(workload) or f"{keys:,} key{'s' * (keys > 1)}"
     what += f", {models} models" * (models > 1)
-    return f"{who}, {what}" + {"bounded": ", `bounded`", "overlap": ", overlapped"}.get(workload, "")
+    return ", ".join(filter(None, (who, what, DETAILS.get(workload))))
 
 
 def _short(value: float) -> str:
@@ -72,23 +101,36 @@ def table(result: Result) -> str:
         for point, systems in result["points"].items()
         for position, (name, bursts) in enumerate(systems.items())
     ]
-    return sourced(grid(head, rows), result | {"command": result["command"].replace(RELEASED, "COMMIT")})
+    return _sourced(grid(head, rows), result)
+
+
+def _sourced(lines: list[str], result: Result) -> str:
+    """The manual names releases, and only the changelog has their commits."""
+    return sourced(lines, result | {"command": re.sub("|".join(RELEASES), "COMMIT", result["command"])})
 
 
 def ratios(result: Result) -> str:
     """Return the median and the worst ratio of the CPU times to those of the previous release, in the same turn."""
+    _, earlier, *_ = next(iter(result["points"].values()))
+    head = [f"{who}' CPU time / {LABELS[earlier]} (worst)" for who in ("Servers", "Clients")]
+    rows = [(_label(point), *_cpu_ratios(systems)) for point, systems in result["points"].items()]
+    return "\n".join(grid(("Workload", *head), rows))
 
-    def ratio(systems: dict[str, Bursts], key: str) -> str:
-        found = [new[key] / old[key] for new, old in zip(systems["ours"], systems[RELEASED], strict=True)]
-        return f"{median(found):.2f} ({max(found):.2f})"
 
-    rows = [
-        (_label(point), ratio(systems, "servers_cpu_ms"), ratio(systems, "clients_cpu_ms"))
-        for point, systems in result["points"].items()
-    ]
-    return "\n".join(
-        grid(("Workload", "Servers' CPU time / 0.10.0 (worst)", "Clients' CPU time / 0.10.0 (worst)"), rows)
-    )
+def summary(result: Result) -> str:
+    """Return each system's operations per second, and the first system's CPU times as ratios to the second's."""
+    names = list(dict.fromkeys(name for systems in result["points"].values() for name in systems))
+    compared = len(names) > 1
+    head = ["Workload", *(f"{LABELS.get(name, name)}, per second" for name in names)]
+    if compared:
+        head += [f"{who}' CPU time / {LABELS.get(names[1], names[1])} (worst)" for who in ("Servers", "Clients")]
+    rows = []
+    for point, systems in result["points"].items():
+        cells = [_short(_median(systems[name], "per_s")) if name in systems else "" for name in names]
+        if compared:
+            cells += _cpu_ratios(systems) if list(systems)[:2] == names[:2] else ["", ""]
+        rows.append((_label(point), *cells))
+    return _sourced(grid(head, rows), result)
 
 
 def rates(result: Result) -> str:

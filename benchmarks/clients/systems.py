@@ -14,11 +14,11 @@ from typing import Any
 
 import numpy as np
 
-from benchmarks.clients.workload import Point
+from benchmarks.clients.workload import OF_PEERS, Point
 from benchmarks.common import secured
 from benchmarks.common.results import ROOT, rounded
 from benchmarks.peers import ray, redis
-from benchmarks.peers.environment import interpreter, version
+from benchmarks.peers.environment import Unavailable, interpreter, version
 from benchmarks.peers.processes import Processes, SystemFailed
 from paramserver.admin import status
 from paramserver.lab.cluster import Cluster, ServerOptions
@@ -52,6 +52,9 @@ class System(Processes):
     @abstractmethod
     def start_servers(self) -> str:
         """Start the servers, and return the address for the system's `Opener`."""
+
+    def runs(self, point: Point) -> bool:
+        return point.workload in OF_PEERS
 
     def terms(self) -> int:
         """Return a number that grows with each election."""
@@ -115,6 +118,16 @@ class Settings:
     election_timeout_ms: int
     servers_tree: Path = ROOT
     clients_tree: Path = ROOT
+    link_mbit: float = 0
+    """The rate of each direction between two servers, or 0 for no limit."""
+    with_torch: bool = False
+
+
+def _python_with_torch() -> str:
+    """The environment of the peers has PyTorch too, but need not have paramserver's dependencies."""
+    if not (python := ROOT / ".venv-torch/bin/python").exists():
+        raise Unavailable("the workloads with PyTorch need .venv-torch, which `make lint-torch` installs")
+    return str(python)
 
 
 class Ours(System):
@@ -125,6 +138,9 @@ class Ours(System):
         super().__init__(name)
         self._settings = settings
 
+    def runs(self, point: Point) -> bool:
+        return True
+
     def _using(self, tree: Path, certificate: str) -> dict[str, str]:
         """Return the environment of a process that imports `paramserver` from `tree`, and the benchmark from here."""
         (path := self.folder / f"path-{certificate}").mkdir()
@@ -134,6 +150,8 @@ class Ours(System):
 
     def start_servers(self) -> str:
         settings = self._settings
+        if settings.with_torch:
+            self.python = [_python_with_torch()]
         if settings.tls:
             secured.create(self.folder / "certs")
         self.environment = self._using(settings.clients_tree, secured.CLIENT)
@@ -143,8 +161,13 @@ class Ours(System):
         options = ServerOptions(
             flags=tuple(flags.split()), environment=self._using(settings.servers_tree, secured.HOST)
         )
-        self._cluster = cluster = Cluster(settings.servers, folder=self.folder / "cluster", options=options)
+        limited = bool(settings.link_mbit)
+        self._cluster = cluster = Cluster(
+            settings.servers, folder=self.folder / "cluster", options=options, links=limited
+        )
         cluster.start()
+        for node in cluster.servers if limited else ():
+            cluster.links.from_(node).rate_limit(settings.link_mbit * 1e6 / 8)
         self.server_pids = [server.pid for server in cluster.servers.values()]
         self.wait(lambda: len(self._leading_nodes()) == settings.servers, "data group's leader on every server")
         return cluster.endpoints

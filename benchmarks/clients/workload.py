@@ -8,6 +8,8 @@ from typing import Any, NamedTuple, TypeAlias
 import numpy as np
 
 ROWS, DIM, VALUES = 100_000, 16, 4096
+LARGE_ROWS = 2_000_000
+FIELDS, FIELD_ROWS = 8, 25_000
 RATE = 0.01
 BOUND_MS = 1000
 WORKLOADS = {
@@ -16,7 +18,23 @@ WORKLOADS = {
     "rows": "An asynchronous worker looks up rows, and pushes their gradients (Adagrad).",
     "overlap": "The same, but the worker starts its next lookup before it waits for the push.",
     "dense": "An asynchronous worker pushes a gradient of 16 KiB, and receives the weights (SGD).",
+    "mixed": "Like `lookup`, while one worker per client process updates that table. Only the lookups are counted.",
+    "fields": "A reader looks up the keys in each of eight tables, in one call.",
+    "grpc": "Like `lookup`, with plain gRPC: `StreamRows`, or before 0.12.0 one `Lookup` per part.",
+    "large": "Like `rows`, in a table for two million rows.",
+    "placed": "Like `rows`, with a position in each push.",
+    "click": "Like `rows` with eight tables, and a dense layer of 16 KiB whose weights the worker receives (Adam).",
+    "deepfm": "An asynchronous PyTorch worker trains a DeepFM (16 tables, 66,000 dense weights) on KEYS examples.",
+    "recommender": "The same DeepFM in synchronous training.",
+    "block": "A synchronous worker pushes a gradient of 1 MiB, and receives the weights (AdamW).",
+    "blocks": "The same with 16 MiB.",
 }
+SYNCHRONOUS = {"recommender": 20, "block": 80, "blocks": 8}
+"""The steps per second of a burst. Synchronous workers must all take the same number of steps."""
+DENSE_VALUES = {"dense": VALUES, "block": 1 << 18, "blocks": 4 << 20}
+WITH_TORCH = ("deepfm", "recommender")
+OF_PEERS = ("lookup", "bounded", "rows", "overlap", "dense")
+"""The workloads that the other systems run too."""
 
 Operation: TypeAlias = Callable[[np.ndarray, np.ndarray], Any]
 """Runs one operation with these keys and this gradient. A lookup returns its rows."""
@@ -44,11 +62,16 @@ class Point(NamedTuple):
     def name(self) -> str:
         if self.models > 1:
             return ":".join(map(str, self))
-        return f"dense:{self.clients}" if self.workload == "dense" else f"{self.workload}:{self.clients}:{self.keys}"
+        return ":".join(map(str, self[: 2 if self.workload in DENSE_VALUES else 3]))
+
+    @property
+    def gradient_shape(self) -> tuple[int, ...]:
+        return (DENSE_VALUES[self.workload],) if self.workload in DENSE_VALUES else (self.keys, DIM)
 
     @property
     def only_reads(self) -> bool:
-        return self.workload in ("lookup", "bounded")
+        """Whether the clients read a table that never changes."""
+        return self.workload in ("lookup", "bounded", "grpc")
 
 
 def initial_rows() -> np.ndarray:
