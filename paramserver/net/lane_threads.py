@@ -83,8 +83,11 @@ class LaneThreads:
 
     def send(self, header: bytes, payload: memoryview | bytes) -> None:
         """Queue a frame. The payload must not change until `sent` is called for the frame."""
-        parts = framed(header, payload)
-        if len(payload) <= DIRECT_BYTES_MAX and self._queued == self._done and not self._closed:
+        self.send_framed(framed(header, payload), len(payload))
+
+    def send_framed(self, parts: list[memoryview], payload_bytes: int) -> None:
+        """Queue the buffers of one or more frames, for which `sent` is called once."""
+        if payload_bytes <= DIRECT_BYTES_MAX and self._queued == self._done and not self._closed:
             with contextlib.suppress(OSError):  # The sending thread waits for room, or gets the same error.
                 advance(parts, self._lane.connection.sendmsg(parts, (), socket.MSG_DONTWAIT))
         if parts:

@@ -88,6 +88,8 @@ CHOSEN_GROUPS = "chosen groups"
 """Models with tables that use only some of the data groups."""
 BATCHES = "batched pushes"
 """Log entries with several pushes to an asynchronous model."""
+BUNDLES = "bundled pushes"
+"""Log entries with several blocks of an asynchronous push, or with its position."""
 DRAINS = "recorded drains"
 """A metadata leader that works off recorded drains. Until all nodes have this, a drain starts all its moves at once."""
 RELAYS = "relays"
@@ -108,6 +110,7 @@ COMMAND_FEATURES = (
     JOINING,
     CHOSEN_GROUPS,
     BATCHES,
+    BUNDLES,
     DRAINS,
     RELAYS,
     *ASYNCHRONOUS,

@@ -2343,6 +2343,8 @@ class PushHeader(google.protobuf.message.Message):
     VIEW_FIELD_NUMBER: builtins.int
     BASE_VERSION_FIELD_NUMBER: builtins.int
     MORE_FIELD_NUMBER: builtins.int
+    BUNDLED_FIELD_NUMBER: builtins.int
+    POSITION_FIELD_NUMBER: builtins.int
     block: builtins.int
     step: builtins.int
     kind: global___PushKind.ValueType
@@ -2369,6 +2371,12 @@ class PushHeader(google.protobuf.message.Message):
     """In ASP and SSP modes, the version of this block that the gradient was computed from. It is used for metrics."""
     more: builtins.bool
     """The table rows in the payload continue in the next frame. Only the last frame gets a response."""
+    bundled: builtins.bool
+    """In ASP and SSP modes, the leader logs this block in one entry with the next frame's block. Each frame gets its own
+    response. This field and `position` are allowed only after a response with `bundles`.
+    """
+    position: builtins.bytes
+    """In the last frame of a bundle, the rank's record with the key "position", which is stored in the same entry."""
     @property
     def hello(self) -> global___PushHello: ...
     @property
@@ -2395,9 +2403,11 @@ class PushHeader(google.protobuf.message.Message):
         view: builtins.int = ...,
         base_version: builtins.int | None = ...,
         more: builtins.bool = ...,
+        bundled: builtins.bool = ...,
+        position: builtins.bytes = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_base_version", b"_base_version", "_norm", b"_norm", "base_version", b"base_version", "hello", b"hello", "norm", b"norm"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_base_version", b"_base_version", "_norm", b"_norm", "absent", b"absent", "base_version", b"base_version", "block", b"block", "codec", b"codec", "crc", b"crc", "hello", b"hello", "hold", b"hold", "kind", b"kind", "lane", b"lane", "more", b"more", "norm", b"norm", "part", b"part", "plan", b"plan", "scalars", b"scalars", "step", b"step", "view", b"view", "want_weights", b"want_weights"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_base_version", b"_base_version", "_norm", b"_norm", "absent", b"absent", "base_version", b"base_version", "block", b"block", "bundled", b"bundled", "codec", b"codec", "crc", b"crc", "hello", b"hello", "hold", b"hold", "kind", b"kind", "lane", b"lane", "more", b"more", "norm", b"norm", "part", b"part", "plan", b"plan", "position", b"position", "scalars", b"scalars", "step", b"step", "view", b"view", "want_weights", b"want_weights"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_base_version", b"_base_version"]) -> typing.Literal["base_version"] | None: ...
     @typing.overload
@@ -2445,6 +2455,7 @@ class BlockHeader(google.protobuf.message.Message):
     RECORDS_FIELD_NUMBER: builtins.int
     IDENTICAL_FIELD_NUMBER: builtins.int
     CLOCKS_FIELD_NUMBER: builtins.int
+    BUNDLES_FIELD_NUMBER: builtins.int
     WARNINGS_FIELD_NUMBER: builtins.int
     RETURNS_SUMS_FIELD_NUMBER: builtins.int
     DIVISOR_FIELD_NUMBER: builtins.int
@@ -2472,6 +2483,8 @@ class BlockHeader(google.protobuf.message.Message):
     """In a pull of a pinned version, whether the group stores tracked per-rank state for this model."""
     identical: builtins.bool
     """In APPLIED, whether several ranks contributed and all their gradients had the same checksum."""
+    bundles: builtins.bool
+    """In responses to a push stream, whether the leader accepts `bundled` and `position`."""
     returns_sums: builtins.bool
     """In STREAM_OPEN, whether this leader supports `want_sums`. The remaining fields are for streams that set
     `want_sums`.
@@ -2523,6 +2536,7 @@ class BlockHeader(google.protobuf.message.Message):
         records: builtins.bool = ...,
         identical: builtins.bool = ...,
         clocks: collections.abc.Iterable[builtins.int] | None = ...,
+        bundles: builtins.bool = ...,
         warnings: collections.abc.Iterable[builtins.str] | None = ...,
         returns_sums: builtins.bool = ...,
         divisor: builtins.int = ...,
@@ -2532,7 +2546,7 @@ class BlockHeader(google.protobuf.message.Message):
         learning_rate: builtins.float | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_learning_rate", b"_learning_rate", "_norm", b"_norm", "lane", b"lane", "learning_rate", b"learning_rate", "norm", b"norm"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_learning_rate", b"_learning_rate", "_norm", b"_norm", "absent", b"absent", "age_ms", b"age_ms", "block", b"block", "clocks", b"clocks", "codec", b"codec", "crc", b"crc", "digest", b"digest", "divisor", b"divisor", "edits", b"edits", "holds", b"holds", "identical", b"identical", "lane", b"lane", "learning_rate", b"learning_rate", "norm", b"norm", "records", b"records", "returns_sums", b"returns_sums", "scalars", b"scalars", "status", b"status", "step", b"step", "term", b"term", "version", b"version", "view", b"view", "warnings", b"warnings"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_learning_rate", b"_learning_rate", "_norm", b"_norm", "absent", b"absent", "age_ms", b"age_ms", "block", b"block", "bundles", b"bundles", "clocks", b"clocks", "codec", b"codec", "crc", b"crc", "digest", b"digest", "divisor", b"divisor", "edits", b"edits", "holds", b"holds", "identical", b"identical", "lane", b"lane", "learning_rate", b"learning_rate", "norm", b"norm", "records", b"records", "returns_sums", b"returns_sums", "scalars", b"scalars", "status", b"status", "step", b"step", "term", b"term", "version", b"version", "view", b"view", "warnings", b"warnings"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_learning_rate", b"_learning_rate"]) -> typing.Literal["learning_rate"] | None: ...
     @typing.overload

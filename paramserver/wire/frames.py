@@ -46,13 +46,20 @@ SCALARS_MAX = 1 + BLOCK_TENSORS_MAX + RANKS_MAX
 """The most scalars that a block stores alongside its arrays. With parameter groups, it stores a norm and a count per
 tensor. In asynchronous training, it also stores a clock per rank.
 """
+BUNDLE_BLOCKS_MAX = 16
+BUNDLE_BYTES_MAX = 3 << 20
+BUNDLED_POSITION_BYTES_MAX = 16 << 10
+"""The limits of a bundle: the blocks of an asynchronous push that share one log entry with the push's position."""
 IDENTITY_BYTES = 16
 """The length of a cluster id."""
 
 _HEADER_TAG = 0x0A  # field 1, length-delimited
 _PAYLOAD_TAG = 0x7A  # field 15, length-delimited
 _EMPTY = memoryview(b"")
-_SINGLE = ("view", "term", "age_ms", "holds", "identical", "records", "returns_sums", "divisor", "digest", "edits")
+_SINGLE = (
+    *("view", "term", "age_ms", "holds", "identical", "records", "returns_sums", "divisor", "digest", "edits"),
+    "bundles",
+)
 _REPEATED = ("clocks", "warnings", "scalars")
 _single_fields, _repeated_fields = attrgetter(*_SINGLE), attrgetter(*_REPEATED)
 
@@ -161,6 +168,10 @@ class PushFrame:
     """Whether the table rows in the payload continue in the next frame. Only the last frame gets a response."""
     earlier: tuple[PushFrame, ...] = ()
     """The preceding frames with `more` set, which this frame completes. Only the leader fills this in."""
+    bundled: bool = False
+    """Whether the next frame's block belongs in the same log entry (Y7 one-entry-per-push)."""
+    position: bytes = b""
+    """In the last frame of a bundle, the value of the rank's record of its position."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -203,6 +214,8 @@ class BlockFrame:
     """In asynchronous training, the number of pushes from each rank that `version` includes."""
     warnings: tuple[str, ...] = ()
     """Warnings about this group's tables, for the worker to log."""
+    bundles: bool = False
+    """In responses to a push stream, whether the leader accepts `PushFrame.bundled` and `PushFrame.position`."""
     returns_sums: bool = False
     """In STREAM_OPEN, whether the leader supports `Hello.want_sums`.
 
@@ -247,6 +260,8 @@ def push_header(frame: PushFrame) -> bytes:
         view=frame.view,
         base_version=frame.base_version,
         more=frame.more,
+        bundled=frame.bundled,
+        position=frame.position,
     ).SerializeToString()
 
 
@@ -287,6 +302,8 @@ def _push(header: Any, payload: memoryview) -> PushFrame:
         view=header.view,
         base_version=header.base_version if header.HasField("base_version") else None,
         more=header.more,
+        bundled=header.bundled,
+        position=header.position,
         payload=payload,
     )
 
@@ -352,6 +369,7 @@ def _block(header: Any, payload: memoryview) -> BlockFrame:
         clocks=tuple(header.clocks),
         records=header.records,
         warnings=tuple(header.warnings),
+        bundles=header.bundles,
         returns_sums=header.returns_sums,
         divisor=header.divisor,
         absent=int.from_bytes(header.absent, "little"),

@@ -112,7 +112,7 @@ class StreamWorker(CountingWorker):
 
 
 class StreamLoad(CountingLoad):
-    def __init__(self, seed, load_ms, mode):
+    def __init__(self, seed, load_ms, mode, one_block=False):
         super().__init__(seed=seed, load_ms=load_ms)
         self.mode, self._leaves_for_good, spec = mode, None, self.training.spec
         spec = replace(
@@ -123,6 +123,8 @@ class StreamLoad(CountingLoad):
             reduction=Reduction.SUM,
             non_finite=stream(seed, "policy").choice((NonFinite.REJECT, NonFinite.SKIP)),
         )
+        if one_block:  # An asynchronous push then has its position in its own entry (Y7 one-entry-per-push).
+            spec = replace(spec, tensors=(replace(spec.tensors[0], shape=(spec.block_bytes // 4,)),))
         self.training = Training(seed, spec)
         self.training.initial = np.zeros_like(self.training.initial)
         self.ends = [0] * spec.ranks
@@ -145,7 +147,7 @@ class StreamLoad(CountingLoad):
                     raise Violated(f"node {node}: a block has the events {counts}, not {self.ends}")
 
 
-def run_stream(seed: int, mode: Mode) -> Report:
+def run_stream(seed: int, mode: Mode, *, one_block: bool = False) -> Report:
     with quiet():
         case = draw_case(seed, kind=COUNTING)
-        return run_load(case, StreamLoad(seed, case.options.load_ms, mode))
+        return run_load(case, StreamLoad(seed, case.options.load_ms, mode, one_block))

@@ -19,6 +19,24 @@ def test_positions_match_the_weights_and_no_overflow_is_applied(mode: Mode) -> N
     pytest.fail("no seed rejected an overflow and repeated a batch")
 
 
+@pytest.mark.parametrize("mode", [Mode.SSP, Mode.ASP], ids=lambda mode: mode.name)
+@pytest.mark.rotating(1)
+def test_positions_in_the_entries_of_their_pushes_match_the_weights(mode: Mode) -> None:
+    for seed in range(20):
+        report = run_stream(seed, mode, one_block=True)
+        report.raise_if_failed()
+        if report.counts.get("push bundles") and report.counts.get("pushes repeated"):
+            return
+    pytest.fail("no seed repeated a bundle")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", [Mode.SSP, Mode.ASP], ids=lambda mode: mode.name)
+@pytest.mark.parametrize("seed", range(25))
+def test_many_seeds_pass_with_bundles(seed: int, mode: Mode) -> None:
+    run_stream(seed, mode, one_block=True).raise_if_failed()
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode.name)
 @pytest.mark.parametrize("seed", range(25))

@@ -17,6 +17,7 @@ from typing import Any
 from paramserver.common.errors import Reason, Refusal
 from paramserver.wire.frames import BlockFrame
 from paramserver.worker.cluster.discovery import Cluster
+from paramserver.worker.transport.lane_push_client import LanePushStream
 from paramserver.worker.transport.network import Method, Network, PreparesLookups, PushMethod, PushStream
 
 LOOK_AGAIN_MS = 3000
@@ -137,6 +138,8 @@ class _Stream:
         self._address = address
         self.send = stream.send
         self.cancel = stream.cancel
+        self.lane = stream if isinstance(stream, LanePushStream) else None
+        """The stream itself, if it may use a data connection."""
 
     async def receive(self) -> BlockFrame | None:
         try:

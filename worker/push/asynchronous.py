@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -25,16 +24,19 @@ from paramserver.model import clocks
 from paramserver.model.spec import Mode
 from paramserver.numerics.norms import SKIPPED
 from paramserver.numerics.tables.keys import Hashes
-from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame, PushKind
+from paramserver.wire.frames import BUNDLE_BLOCKS_MAX, BUNDLE_BYTES_MAX, BlockFrame, BlockStatus, PushFrame, PushKind
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.errors import InvalidArgument, ParameterServerError, ProtocolError, StepPassed
 from paramserver.worker.pull.puller import PulledBlock, PullTarget
 from paramserver.worker.pull.recent import Arrived, mark
+from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.diagnostics import ABSENT_HINT
+from paramserver.worker.push.direct import TIMEOUT_S_MIN, DirectPusher, DirectTask
 from paramserver.worker.push.engine import Engine
-from paramserver.worker.push.flight import StepInFlight
+from paramserver.worker.push.flight import StepInFlight, Submitted
 from paramserver.worker.push.group_step import GroupStep, ranges
 from paramserver.worker.push.row_step import RowStep
+from paramserver.worker.push.stream import GroupPusher
 from paramserver.worker.tables.applied_rows import AppliedRows
 from paramserver.worker.tables.gradient import Payloads, RowGradient
 from paramserver.worker.tables.lookup import LookupResult
@@ -57,7 +59,9 @@ class AsyncGroupStep(GroupStep):
 
     def next_frame(self) -> PushFrame | None:
         frame = super().next_frame()
-        return frame if frame is None or frame.block else replace(frame, base_version=self._base_version)
+        if frame is not None and not frame.block:
+            frame.base_version = self._base_version
+        return frame
 
     def _check_version(self, frame: BlockFrame) -> None:
         acknowledges = frame.status in (BlockStatus.APPLIED, BlockStatus.DUPLICATE)
@@ -80,6 +84,14 @@ class AsyncRowStep(AsyncGroupStep, RowStep):
 class AsyncEngine(Engine):
     _base_version: int | None = None
     _applied_rows: AppliedRows | None = None
+    _direct: DirectPusher | None = None
+    """The pusher of a model that one group stores."""
+
+    def _new_pusher(self, group: int) -> GroupPusher:
+        if len(self.model.shards) > 1:
+            return super()._new_pusher(group)
+        self._direct = DirectPusher(group, network=self._network, routes=self._routes, owner=self)
+        return self._direct
 
     async def _first_step(self, lease: RankLease) -> int:
         """Return this rank's clock.
@@ -105,7 +117,43 @@ class AsyncEngine(Engine):
 
     def _group_step(self, number: int, **step: Any) -> GroupStep:
         step |= {"rank": self._held().rank, "base_version": self._base_version}
-        return AsyncRowStep(number=number, **step) if self.model.parts else AsyncGroupStep(**step)
+        part = AsyncRowStep(number=number, **step) if self.model.parts else AsyncGroupStep(**step)
+        control: StepControl = step["control"]
+        part.fits_bundle = self._fits_bundle(number, control)
+        # With several groups, the position must be durable before any of them applies the push.
+        if part.fits_bundle and control.position is not None and len(self.model.shards) == 1:
+            part.position = self.positions.record(part.step, control.position).value
+            part.store_position = partial(self.positions.store, part.step)
+        return part
+
+    def _fits_bundle(self, number: int, control: StepControl) -> bool:
+        """Return whether the step is complete, and its share for the shard at `number` fits into one log entry."""
+        if control.rows is None:
+            return False
+        rows, blocks = control.rows[number] if control.rows else (), self.model.shards[number].numbers
+        size = 4 * self.layout.elements_in(blocks) + sum(len(payload) for payload, _ in rows)
+        small_position = control.position is None or self.positions.fits_bundle(control.position)
+        return len(rows) <= 1 and len(blocks) < BUNDLE_BLOCKS_MAX and size <= BUNDLE_BYTES_MAX and small_position
+
+    # --- steps that bypass the event loop
+
+    def pushes_directly(self, control: StepControl, budget: Budget) -> bool:
+        """Return whether to pass this step to `begin_directly`. Any thread may call this."""
+        ready = self._direct is not None and self._direct.is_ready and self._failure is None
+        return ready and budget.timeout_s >= TIMEOUT_S_MIN and self._fits_bundle(0, control)
+
+    def begin_directly(self, step: Submitted, task: DirectTask[Any]) -> None:
+        """Like `begin`, on the script's thread. `task` completes with the step (see `direct.py`)."""
+        pusher = self._direct
+        assert pusher is not None
+        flight = self._new_flight(pusher.new_outcome(), *step)
+        task.flight, task.end_step = flight, self._finish
+        pusher.send(flight.parts[pusher.group], task, partial(self._enter, flight))
+
+    def _fail_flight(self, error: ParameterServerError) -> None:
+        if self._direct is not None:
+            self._direct.adopt()
+        super()._fail_flight(error)
 
     # --- the end of a step
 

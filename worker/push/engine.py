@@ -169,9 +169,11 @@ class Engine:
         self._resumed_step = self.step if lease.lease_epoch > 1 or self.step else None
         lease.start()
         for shard in self.model.shards:
-            pusher = GroupPusher(shard.group, network=self._network, routes=self._routes, owner=self)
-            self._pushers[shard.group] = pusher
+            pusher = self._pushers[shard.group] = self._new_pusher(shard.group)
             pusher.start()
+
+    def _new_pusher(self, group: int) -> GroupPusher:
+        return GroupPusher(group, network=self._network, routes=self._routes, owner=self)
 
     async def _first_step(self, lease: RankLease) -> int:
         self._seen = lease.step
@@ -237,6 +239,28 @@ class Engine:
                 final with `hand_over`. Until then, it may still add that block to `empty`.
             control: The data that accompanies the gradient. The caller must call its `submit`, now or later.
         """
+        done = asyncio.get_running_loop().create_future()
+        flight = self._new_flight(done, step, kind, gradient, tensors, empty, ready, control)
+        self._enter(flight)
+        if self._pass_over(flight):
+            return flight
+        if flight.control.position is None or any(part.position for part in flight.parts.values()):
+            self._submit(flight)
+        else:
+            self._spawn(self._submit_after_position(flight))
+        return flight
+
+    def _new_flight(
+        self,
+        done: asyncio.Future[None],
+        step: int,
+        kind: PushKind,
+        gradient: Values | None,
+        tensors: Target | None,
+        empty: Collection[int],
+        ready: set[int] | None,
+        control: StepControl | None,
+    ) -> StepInFlight:
         self.check()
         if self._lease is None:
             raise FailedPrecondition("this handle holds no rank", "open the model with rank=...")
@@ -270,20 +294,14 @@ class Engine:
             )
             for number, shard in enumerate(self.model.shards)
         }
-        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        flight = StepInFlight(
+        return StepInFlight(
             step, tensors, parts, done, control, gradient is not None, pending=set(parts), ready=ready, local=local
         )
+
+    def _enter(self, flight: StepInFlight) -> None:
+        if flight.control.position is not None:
+            self.positions.pending = flight.control.position
         self._flight = flight
-        if control.position is not None:
-            self.positions.pending = control.position
-        if self._pass_over(flight):
-            return flight
-        if control.position is None:
-            self._submit(flight)
-        else:
-            self._spawn(self._submit_after_position(flight))
-        return flight
 
     def _submit(self, flight: StepInFlight) -> None:
         for group, part in flight.parts.items():

@@ -3,13 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Hashable
+from collections.abc import Collection, Hashable
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
+from paramserver.numerics.codecs import Values
+from paramserver.wire.frames import PushKind
 from paramserver.worker.pull.destination import Target
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.group_step import GroupStep
 from paramserver.worker.push.local_update import LocalStep
+
+
+class Submitted(NamedTuple):
+    """A step with its complete gradient. The fields are the arguments of `Engine.begin`."""
+
+    step: int
+    kind: PushKind
+    gradient: Values | None
+    tensors: Target | None
+    empty: Collection[int]
+    ready: None
+    control: StepControl
 
 
 @dataclass(slots=True, eq=False)

@@ -13,7 +13,7 @@ leader then sends the original bytes of block 3, followed by those of block 6.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Awaitable, Callable, Container, Iterable
 from functools import partial
 
 import numpy as np
@@ -36,6 +36,13 @@ from paramserver.worker.push.local_update import LocalStep
 
 class GroupStep:
     """The progress of one step in one Raft group."""
+
+    fits_bundle = False
+    """Whether the leader can log all blocks in one entry (Y7 one-entry-per-push)."""
+    position = b""
+    """The record of the step's position, if it is not stored yet and must be sent with the bundle."""
+    store_position: Callable[[], Awaitable[None]]
+    """Stores that record separately, for a leader that accepts no bundles."""
 
     def __init__(
         self,
@@ -149,6 +156,15 @@ class GroupStep:
             if block in self._unacknowledged:
                 return self._frame(block)
         return None
+
+    def bundle(self) -> list[PushFrame]:
+        """Return all unsent frames, marked so that they share one log entry with the position."""
+        frames = list(iter(self.next_frame, None))
+        for frame in frames[:-1]:
+            frame.bundled = True
+        for frame in frames[-1:]:
+            frame.position = self.position
+        return frames
 
     def _frame(self, block: int) -> PushFrame:
         control, layout = self._control, self._layout

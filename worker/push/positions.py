@@ -1,8 +1,9 @@
 """Stores the position in a stream that each push carries, and reads it back after a restart (S27 positions).
 
 A position is stored as a record of tracked state (S17 tracked-state). The record of step `s` holds the positions before
-and after that step's batch, and is durable before any block of the step is sent. A restarted rank that is at step `s`
-must therefore repeat that batch. A rank that is at a later step has applied it.
+and after that step's batch, and is durable before any block of the step is applied. A restarted rank that is at step
+`s` must therefore repeat that batch. A rank that is at a later step has applied it. A small asynchronous push carries
+its record in its own log entry (Y7 one-entry-per-push).
 
 Elastic training may finish a step without the rank, so a later step proves nothing there. A second record, without a
 batch, then confirms each push.
@@ -16,6 +17,7 @@ import logging
 from typing import Any, TypeAlias
 
 from paramserver.model.spec import Mode, ModelSpec
+from paramserver.wire.frames import BUNDLED_POSITION_BYTES_MAX
 from paramserver.wire.records import POSITION_BYTES_MAX, POSITION_KEY, STATE_BYTES_MAX, Record
 from paramserver.worker import plain_data
 from paramserver.worker.cluster.rank_lease import RankLease
@@ -27,6 +29,8 @@ log = logging.getLogger("paramserver")
 Position: TypeAlias = Any
 """Where a batch ends in a stream, as plain data on the host. None means that there is no position."""
 
+RECORD_OVERHEAD_BYTES = 256
+"""More than a record needs in addition to its two positions."""
 UNCERTAIN = (
     "model %r is elastic and may have continued without the push of rank %d that ends at position %r. That batch is "
     "pending again, and may count twice; for exact counts, use fixed ranks or asynchronous training"
@@ -82,19 +86,23 @@ class Positions:
             "push the batch from model.position to model.pending_position again, with position=model.pending_position",
         )
 
+    def fits_bundle(self, position: bytes) -> bool:
+        """Return whether the record of a push with this position is small enough to be sent with the push."""
+        return len(self.applied or b"") + len(position) + RECORD_OVERHEAD_BYTES <= BUNDLED_POSITION_BYTES_MAX
+
     def finish(self, step: int) -> None:
         """Note the end of a step whose position is `pending`."""
         elastic = self._spec.mode is Mode.ELASTIC
         self._end(certain=not elastic or self._lease.step <= step)
         if elastic and self.pending is None:
-            self._confirming = asyncio.create_task(self._confirm(self.record(step + 1)))
+            self._confirming = asyncio.create_task(self._confirm(self.record(step + 1, None)))
 
     async def store(self, step: int) -> None:
         """Make the record of the push that has begun durable."""
         self.storing = True
         try:
             await self.flush()
-            await self._values.put(self._lease, self.record(step))
+            await self._values.put(self._lease, self.record(step, self.pending))
         finally:
             self.storing = False
 
@@ -114,6 +122,7 @@ class Positions:
         else:
             log.warning(UNCERTAIN, self._spec.name, self._lease.rank, decoded(self.pending))
 
-    def record(self, step: int) -> Record:
-        value = plain_data.dumps((self.applied, self.pending), "position", STATE_BYTES_MAX)
+    def record(self, step: int, end: bytes | None) -> Record:
+        """Return the record of a step whose batch ends at `end`."""
+        value = plain_data.dumps((self.applied, end), "position", STATE_BYTES_MAX)
         return Record(POSITION_KEY, self._lease.rank, step, value)

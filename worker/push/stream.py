@@ -17,7 +17,7 @@ from dataclasses import replace
 from typing import Protocol
 
 from paramserver.common.errors import Reason, Refusal
-from paramserver.wire.frames import BlockStatus, Hello, PushFrame, PushKind
+from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushFrame, PushKind
 from paramserver.worker.cluster.routing import Route, Routes
 from paramserver.worker.errors import FailedPrecondition, ParameterServerError, ProtocolError
 from paramserver.worker.pull.blocks import ChecksumMismatch
@@ -85,6 +85,11 @@ class GroupPusher:
         self._backoff = Backoff(BACKOFF, budget=routes.retries)
         self._task: asyncio.Task[None] | None = None
         self._step: GroupStep | None = None
+        self._open: PushStream | None = None
+        self._begun: GroupStep | None = None
+        """The step that the open stream has begun to send."""
+        self._bundles = False
+        """Whether the leader of the open stream accepts bundles."""
         self._wake = asyncio.Event()
         self._reopen = asyncio.Event()
         self._paused = False
@@ -205,8 +210,8 @@ class GroupPusher:
 
     async def _stream(self, route: Route, hello: Hello) -> None:
         """Run one stream until it ends, the group's leader changes, or the hello frame changes."""
-        stream = self._network.push(route.address, self._method)
-        self._resend = False
+        stream = self._open = self._network.push(route.address, self._method)
+        self._resend, self._begun = False, None
         reading = asyncio.create_task(self._read(stream, route, hello))
         writing = asyncio.create_task(self._write(stream, hello))
         leaving: list[asyncio.Task[object]] = [
@@ -225,33 +230,46 @@ class GroupPusher:
                 self._problem, self._full = "the server ended the stream", False
                 self._routes.suspect(route)
         finally:
-            self._answering, self.holds = None, False
+            self._stream_ended()
             stream.cancel()
             tasks = (reading, writing, *leaving)
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
+    def _stream_ended(self) -> None:
+        self._open, self._answering, self.holds, self._bundles = None, None, False, False
+
     async def _write(self, stream: PushStream, hello: Hello) -> None:
-        begun: GroupStep | None = None
         with contextlib.suppress(StreamEnded):
             await stream.send(PushFrame(hello=hello))
             while True:
                 self._wake.clear()
                 if self._resend:
-                    self._resend, begun = False, None
+                    self._resend, self._begun = False, None
                     await stream.send(PushFrame(kind=PushKind.REWIND))
                     continue
                 step = self._step
-                if step is not None and not self._paused:
-                    if step is not begun:
-                        step.rewind()
-                        begun = step
+                # Only the leader's first response shows how the step's position must be sent.
+                if step is not None and not self._paused and not (step.position and self._answering is None):
+                    if step is not self._begun:
+                        await self._begin(stream, step)
                     frame = (step.next_release() if self.holds else None) or step.next_frame()
                     if frame is not None:
                         await stream.send(frame)
                         continue
                 await self._wake.wait()
+
+    async def _begin(self, stream: PushStream, step: GroupStep) -> None:
+        """Restart the step at its lowest unacknowledged block, and send it at once if it can be a bundle."""
+        step.rewind()
+        self._begun = step
+        if step.fits_bundle and self._bundles:
+            for frame in step.bundle():
+                await stream.send(frame)
+        elif step.position:
+            await step.store_position()
+            step.position = b""
 
     async def _read(self, stream: PushStream, route: Route, hello: Hello) -> None:
         while (frame := await stream.receive()) is not None:
@@ -269,13 +287,19 @@ class GroupPusher:
                     self.holds = True
                     if self._step is not None and self._step.release_due:
                         self._wake.set()
-            if frame.status is BlockStatus.RESEND:
-                self._resend = True
-                self._wake.set()
-                continue
-            if frame.warnings:
-                self._routes.warnings.report(frame.warnings)
-            step = self._step
-            if step is not None and step.handle_answer(frame) and step.complete:
-                self._step = None
-                self._owner.group_complete(self.group)
+                if self._step is not None and self._step.position:
+                    self._wake.set()
+            self._handle(frame)
+
+    def _handle(self, frame: BlockFrame) -> None:
+        if frame.status is BlockStatus.RESEND:
+            self._resend = True
+            self._wake.set()
+            return
+        self._bundles = frame.bundles
+        if frame.warnings:
+            self._routes.warnings.report(frame.warnings)
+        step = self._step
+        if step is not None and step.handle_answer(frame) and step.complete:
+            self._step = None
+            self._owner.group_complete(self.group)

@@ -36,6 +36,8 @@ Rows: TypeAlias = Mapping[str, Any]
 """
 Payloads: TypeAlias = Sequence[tuple[memoryview, int]]
 """The frames of one part, each with its CRC32C."""
+JOINED_BYTES_MAX = 256 << 10
+"""Up to this size, `bytes.join` copies the rows of a frame faster than NumPy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,11 +66,17 @@ class RowGradient:
         return [self._payloads(model, part) for part in range(model.parts)] if self.batches else []
 
     def _payloads(self, model: Description, part: int) -> Payloads:
-        shares = [
+        buffers = pack(self.batches if model.parts == 1 else self._share(model, part))
+        if sum(map(len, buffers)) <= min(model.spec.block_bytes, JOINED_BYTES_MAX):
+            data = b"".join(buffers)
+            return [(memoryview(data), crc32c(data))]
+        return [(piece.data, crc32c(piece.data)) for piece in cut(buffers, model.spec.block_bytes)]
+
+    def _share(self, model: Description, part: int) -> Batches:
+        return [
             None if batch is None else batch[keys.cut(table, batch.hashes, table.part(part, model.parts))]
             for table, batch in zip(model.spec.tables, self.batches, strict=True)
         ]
-        return [(piece.data, crc32c(piece.data)) for piece in cut(pack(shares), model.spec.block_bytes)]
 
 
 NO_ROWS = RowGradient()

@@ -67,6 +67,7 @@ class SystemLoad:
         "pushes_repeated",
         "pushes_duplicate",
         "push_batches",
+        "push_bundles",
         "sums_dropped",
         "streams_parked",
         "updates_refused",

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import pairwise
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -80,6 +81,14 @@ class RowGradients:
             return [self]
         size = max(1, max_bytes // (self.nbytes // len(self)))
         return [self[start : start + size] for start in range(0, len(self), size)]
+
+
+class RowUpdate(NamedTuple):
+    """A table's step: its batch, the number by which the gradients are divided, and its learning rate."""
+
+    batch: RowGradients
+    divisor: float
+    learning_rate: float
 
 
 def row_bytes(spec: TableSpec) -> int:

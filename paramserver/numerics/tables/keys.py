@@ -23,6 +23,8 @@ HASHES_END = 1 << 64
 GOLDEN = np.uint64(0x9E3779B97F4A7C15)
 CHUNK_VALUES = 1 << 16
 """NumPy works on this many values at once, so that they stay in cache between operations."""
+FEW_KEYS = 2048
+"""Up to this many keys are sorted in one call of the C extension, which has the same limit."""
 
 Hashes: TypeAlias = npt.NDArray[np.uint64]
 Keys: TypeAlias = npt.NDArray[np.int64]
@@ -171,7 +173,11 @@ def distinct(keys: Keys) -> Distinct:
         hashes, positions = np.unique(hashed(keys), return_inverse=True)
         return Distinct(hashes, positions.astype(np.int32))
     flat = np.ascontiguousarray(keys, np.int64).reshape(-1)
-    found, inverse = np.empty_like(flat), np.empty(len(flat), np.int32)
+    inverse = np.empty(len(flat), np.int32)
+    if len(flat) <= FEW_KEYS:
+        hashes = np.empty(len(flat), HASH)
+        return Distinct(hashes[: kernels.native.rows_sort_few(flat, hashes, inverse)], inverse)
+    found = np.empty_like(flat)
     hashes = hashed(found[: kernels.native.rows_distinct(flat, found, inverse)])
     (hashes, order), places = _sorted(hashes), np.empty(len(hashes), np.int32)
     places[order] = np.arange(len(hashes), dtype=np.int32)

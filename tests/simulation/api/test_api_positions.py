@@ -6,7 +6,6 @@ import pytest
 
 import paramserver
 from paramserver import errors
-from paramserver.worker.api.model.model import steps_of
 from tests.process.online_helpers import MODES, counter, events
 
 ALL_MODES = MODES | {"elastic": paramserver.bsp(elastic=True)}
@@ -27,9 +26,8 @@ def frozen(client, model):
 @pytest.mark.parametrize("block_bytes", [4096, 16384], ids=["three groups", "one group"])
 def test_loop_that_reads_the_next_batch_during_a_push_counts_each_event_once(client, mode, block_bytes):
     model, pushed = counter(client, "overlap", ALL_MODES[mode], block_bytes=block_bytes), None
-    steps = steps_of(model)
-    while (start := steps.position or 0) < 12:
-        end = steps.pending_position or start + 3
+    while (start := model.position or 0) < 12:
+        end = model.pending_position or start + 3
         if pushed:
             pushed.result()
         pushed = model.push(events(end - start), position=end)
@@ -46,7 +44,7 @@ def test_position_goes_back_if_the_push_in_flight_is_abandoned(client):
     with pytest.raises(errors.FailedPrecondition, match="still in flight"):
         model.push(events(1), position=3)
     model.close()
-    assert (steps_of(model).position, steps_of(model).pending_position) == (1, 2)
+    assert (model.position, model.pending_position) == (1, 2)
 
 
 @pytest.mark.parametrize("mode", ALL_MODES)

@@ -21,6 +21,7 @@ import numpy as np
 from paramserver.common.checksum import crc32c, joined_crc32c
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.model.gradient_limits import dense_limit
 from paramserver.model.plan import decode_plan
 from paramserver.model.round_buffers import SentBuffers, average
@@ -153,6 +154,11 @@ class OpenSum:
     def window_bytes(info: ShardInfo, block: int) -> int:
         """Return the memory for one contribution. Sums are float32, whatever codec the contribution uses."""
         return 4 * info.layout.block_elements(block)
+
+    @classmethod
+    def alone(cls, info: ShardInfo, rank: int, frame: PushFrame) -> SumCommand | SumFailure:
+        """Return the command for an asynchronous push. `rank` is the only member of `info`."""
+        return completed(cls(info, frame.block, frame.step, frame.plan).take(rank, frame))
 
     def take(self, rank: int, frame: PushFrame) -> HeaderlessSum | SumFailure | None:
         """Add a rank's contribution. Return None if other contributions are missing or the sum was abandoned."""
@@ -311,6 +317,13 @@ class OpenSum:
         if kind is PushKind.SKIP or not math.isfinite(norm):
             norm = SKIPPED
         return HeaderlessSum(command, buffer, body_crc, norm, self._holds_buffers, values=values)
+
+
+def completed(outcome: HeaderlessSum | SumFailure | None) -> SumCommand | SumFailure:
+    """Return the command of a sum that needed only one contribution, or the reason why it was rejected."""
+    if outcome is None:
+        raise InvariantViolated("the sum of one rank waits for another contribution")
+    return outcome if isinstance(outcome, SumFailure) else outcome.complete()
 
 
 def clipping_norm(info: ShardInfo, plan: bytes) -> float | None:

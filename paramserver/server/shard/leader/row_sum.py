@@ -27,11 +27,12 @@ from paramserver.server.shard.leader.open_sum import (
     SumFailure,
     check_crc,
     clipping_norm,
+    completed,
     expected_instead,
 )
 from paramserver.server.shard.machine.commands import HEADER_BYTES, Buffer, GroupedFields, UpdateBlock
 from paramserver.server.shard.machine.info import ShardInfo
-from paramserver.server.shard.machine.tables.commands import UpdateRows, header
+from paramserver.server.shard.machine.tables.commands import UpdateRows, encode_rows, header
 from paramserver.server.shard.machine.tables.shard import buckets_of
 from paramserver.wire.frames import PAYLOAD_BYTES_MAX, PushFrame, PushKind
 from paramserver.wire.table_frames import Batches, cut, joined, pack, unpack
@@ -92,6 +93,38 @@ class RowSum:
         The amount is fixed, although contributions vary in size. The stream has already enforced their size limit.
         """
         return PAYLOAD_BYTES_MAX
+
+    @classmethod
+    def alone(cls, info: ShardInfo, rank: int, frame: PushFrame) -> SumCommand | SumFailure:
+        """Rows that fit into one entry are logged as they arrived, because there is nothing to merge."""
+        own, create = cls(info, frame.block, frame.step, frame.plan), info.create
+        if frame.earlier or not 0 < len(frame.payload) <= create.spec.block_bytes:
+            return completed(own.take(rank, frame))
+        try:
+            batches = own._checked(rank, frame)
+        except Refusal as refusal:
+            return SumFailure(rank, refusal)
+        if all(batch is None for batch in batches):
+            return completed(own.take(rank, frame))
+        command = UpdateRows(
+            model=create.model,
+            generation=create.generation,
+            view=info.view.number,
+            block=frame.block,
+            step=frame.step,
+            kind=PushKind.GRADIENT,
+            contributors=info.contributors,
+            count=info.count,
+            elements=0,
+            grouped=GroupedFields(frame.plan) if create.spec.param_groups else None,
+            piece=0,
+            pieces=1,
+            checksum=frame.crc,
+            plan=frame.plan,
+            rows=frame.payload,
+        )
+        payload = encode_rows(command)
+        return SumCommand(memoryview(payload), crc32c(payload))
 
     def take(self, rank: int, frame: PushFrame) -> HeaderlessSum | SumFailure | None:
         if self.abandoned:

@@ -138,12 +138,14 @@ class RankStream(Stream):
     """True after the leader has asked the rank to send its frames again (RESEND). The rank marks the new start with a
     REWIND frame. All frames up to and including that REWIND are dropped.
     """
+    bundle: tuple[PushFrame, ...] = ()
+    """The frames that wait for the last frame of their bundle."""
     _begun: Sequence[PushFrame] = ()
     _begun_bytes = 0
 
     def expect_rewind(self) -> None:
         """Drop frames until the rank's REWIND arrives, and then treat the stream as new."""
-        self.rewinding, self.position, self.doubted = True, None, None
+        self.rewinding, self.position, self.doubted, self.bundle = True, None, None, ()
         self._begun, self._begun_bytes = (), 0
 
     def joined(self, frame: PushFrame) -> PushFrame | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from paramserver.server.shard.leader.open_sum import HeaderlessSum, OpenSum, SumFailure
+from paramserver.server.shard.leader.open_sum import HeaderlessSum, OpenSum, SumCommand, SumFailure
 from paramserver.server.shard.leader.row_sum import RowSum
 from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.wire.frames import PushFrame
@@ -23,6 +23,9 @@ class Sum(Protocol):
 
     @staticmethod
     def window_bytes(info: ShardInfo, block: int, /) -> int: ...
+
+    @classmethod
+    def alone(cls, info: ShardInfo, rank: int, frame: PushFrame) -> SumCommand | SumFailure: ...
 
     def take(self, rank: int, frame: PushFrame) -> HeaderlessSum | SumFailure | None: ...
 

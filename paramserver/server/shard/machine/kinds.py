@@ -12,9 +12,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from paramserver.server.shard.machine import commands
-from paramserver.server.shard.machine.batches import BATCH, PushBatch, split_batch
+from paramserver.server.shard.machine.batches import BATCH, BUNDLES, PushBatch, split_batch
 from paramserver.server.shard.machine.errors import MalformedCommand
 from paramserver.server.shard.machine.info import ShardInfo
+from paramserver.server.shard.machine.rank_values import PutState
 from paramserver.server.shard.machine.state import Shard
 from paramserver.server.shard.machine.tables.commands import ROWS, UpdateRows, decode_rows
 from paramserver.server.shard.machine.tables.shard import TableShard
@@ -28,32 +29,36 @@ def decode(payload: bytes | memoryview) -> commands.Command | PushBatch:
     """Decode any command of a data group. Raises `MalformedCommand`."""
     if not _is_batch(payload):
         return _decode_one(payload)
-    pushes = tuple(map(_decode_push, split_batch(payload)))
-    if len({(one.model, one.generation, one.block) for one in pushes}) > 1:
+    members = [_decode_one(one) for one in split_batch(payload)]
+    positions = tuple(one for one in members if isinstance(one, PutState))
+    pushes = tuple(_as_push(one) for one in members if not isinstance(one, PutState))
+    if payload[0] == BATCH and (positions or len({(one.model, one.generation, one.block) for one in pushes}) > 1):
         raise MalformedCommand("the pushes of a batch are for different blocks")
-    return PushBatch(pushes)
+    if not pushes or len({(one.model, one.generation) for one in members}) > 1:
+        raise MalformedCommand("a batch holds pushes to one model")
+    return PushBatch(pushes, positions)
 
 
 def targets_of(payload: bytes | memoryview) -> list[commands.CommandTarget]:
-    """Return the blocks that any command changes. A batch replaces both versions of its block."""
+    """Return the blocks that any command changes. A batch replaces both versions of its blocks."""
     if not _is_batch(payload):
         return commands.targets_of(payload)
     try:
-        return [replace(target, initial=True) for target in commands.targets_of(split_batch(payload)[0])]
+        targets = {target.block: target for one in split_batch(payload) for target in commands.targets_of(one)}
     except MalformedCommand:
         return []
+    return [replace(target, initial=True) for target in targets.values()]
 
 
 def _is_batch(payload: bytes | memoryview) -> bool:
-    return len(payload) > 0 and payload[0] == BATCH
+    return len(payload) > 0 and payload[0] in (BATCH, BUNDLES)
 
 
 def _decode_one(payload: bytes | memoryview) -> commands.Command:
     return decode_rows(payload) if len(payload) and payload[0] == ROWS else commands.decode(payload)
 
 
-def _decode_push(payload: memoryview) -> commands.UpdateBlock:
-    push = _decode_one(payload)
+def _as_push(push: commands.Command) -> commands.UpdateBlock:
     if not isinstance(push, commands.UpdateBlock) or push.staged or (isinstance(push, UpdateRows) and push.pieces > 1):
         raise MalformedCommand("a batch holds only complete updates")
     return push

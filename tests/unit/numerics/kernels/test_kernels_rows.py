@@ -8,7 +8,7 @@ import pytest
 import paramserver
 from paramserver.numerics import kernels
 from paramserver.numerics.tables.batches import RowGradients, merged, summed
-from paramserver.numerics.tables.keys import distinct, hashed
+from paramserver.numerics.tables.keys import FEW_KEYS, distinct, hashed, unhashed
 from paramserver.numerics.tables.optimizers import Formula, RowUpdateRule
 from paramserver.numerics.tables.spec import Member
 from paramserver.server.shard.machine.tables.store.arrays import RowArrays
@@ -91,6 +91,8 @@ def test_out_of_bounds_arguments_are_rejected(native):
         (native.rows_place, *index, counts[0][:0], counts[1], 9, 0, 0, hashes, None, rows.copy()),
         (native.rows_find, cells, stored[:0], hashes, rows.copy()),
         (native.rows_ascending, b"odd"),
+        (native.rows_sort_few, hashes, hashes[:2].copy(), rows.copy()),
+        (native.rows_sort_few, np.zeros(2049, np.int64), np.zeros(2049, np.uint64), np.zeros(2049, np.int32)),
         (native.rows_update, table, sgd, 0, rows, hashes, values, values.copy(), steps[:2]),
         (native.rows_find, cells, stored, hashes, rows[:2]),
         (native.rows_find, cells[:0], stored, hashes, rows.copy()),
@@ -123,3 +125,12 @@ def test_out_of_bounds_arguments_are_rejected(native):
             function(*arguments)
     assert not arrays.values.any()
     assert not cells.any()
+
+
+@pytest.mark.parametrize("count", [0, 1, 2, 3, 100, FEW_KEYS, FEW_KEYS + 1])
+def test_few_keys_are_sorted_as_numpy_sorts_them(count):
+    random = np.random.default_rng(count)
+    close_hashes = unhashed(random.integers(2**20, size=count).astype(np.uint64))
+    for given in (random.integers(-(2**62), 2**62, count), random.integers(1 + count // 3, size=count), close_hashes):
+        found, (hashes, inverse) = distinct(given), np.unique(hashed(given), return_inverse=True)
+        assert (found.hashes.tolist(), found.inverse.tolist()) == (hashes.tolist(), inverse.tolist())

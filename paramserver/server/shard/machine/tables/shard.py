@@ -29,13 +29,14 @@ from paramserver.model.grouped_update import first_scalars
 from paramserver.model.plan import decode_plan, table_rates
 from paramserver.model.table_limits import grown
 from paramserver.numerics.norms import clip_divisor
+from paramserver.numerics.tables.batches import RowUpdate
 from paramserver.numerics.tables.keys import Hashes
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.shard.machine.commands import EditRows, Edits, LoadRows, UpdateBlock
 from paramserver.server.shard.machine.errors import MalformedCommand
 from paramserver.server.shard.machine.info import ShardInfo
-from paramserver.server.shard.machine.state import BlockVersion, Shard, Weights
+from paramserver.server.shard.machine.state import BlockVersion, ReadPush, Shard
 from paramserver.server.shard.machine.step_state import StepState
 from paramserver.server.shard.machine.tables.alarms import warnings_of
 from paramserver.server.shard.machine.tables.commands import UpdateRows, decode_rows, encode_rows
@@ -43,7 +44,7 @@ from paramserver.server.shard.machine.tables.store import snapshots
 from paramserver.server.shard.machine.tables.store.row_store import PartView, RowStore, StepGone, ViewLost
 from paramserver.wire.frames import PushKind
 from paramserver.wire.protos import RankView
-from paramserver.wire.table_frames import Bytes, joined, unpack_pieces
+from paramserver.wire.table_frames import Bytes, joined, unpack, unpack_pieces
 
 _COUNT = struct.Struct("<I")
 EDITS_KEPT = 1024
@@ -63,7 +64,17 @@ class TableShard(Shard):
     Only the apply thread changes it. Any thread may call `lookup`, and read `stores` and `pinned_views`.
     """
 
-    __slots__ = ("_buckets", "_lent", "_part", "_pieces", "_spill", "pinned_views", "stores", "undo_in_snapshot")
+    __slots__ = (
+        "_buckets",
+        "_lent",
+        "_part",
+        "_pieces",
+        "_scaled",
+        "_spill",
+        "pinned_views",
+        "stores",
+        "undo_in_snapshot",
+    )
 
     def __init__(self, info: ShardInfo, spill: Path | None) -> None:
         super().__init__(info)
@@ -83,6 +94,8 @@ class TableShard(Shard):
         self._pieces: dict[int, dict[int, UpdateRows]] = {}
         """The pieces of each unfinished update, by `_sender`."""
         self._lent: list[PartView] = []
+        self._scaled: tuple[ShardInfo, tuple[object, ...], tuple[float, Sequence[float]]] | None = None
+        """The inputs and the result of the last `_scaling`, which most steps share."""
         self._start_over(0)
 
     # --- initial rows
@@ -177,17 +190,26 @@ class TableShard(Shard):
         self.apply_rows(command, [pieces[number].rows for number in range(command.pieces)])
         return self._next_version(None if command.grouped is None else command.norm, command.contributors)
 
-    def apply_push(self, index: int, command: UpdateBlock, latest: Weights | None) -> Weights:
+    def read_push(self, index: int, command: UpdateBlock) -> ReadPush:
+        if index != self._part or command.kind is not PushKind.GRADIENT:
+            return ReadPush(command)
+        if not isinstance(command, UpdateRows):
+            raise MalformedCommand("a gradient of a part without rows")
+        try:
+            divisor, rates = self._scaling(command)
+            batches = unpack(self.info.create.spec.tables, self._buckets, memoryview(command.rows))
+        except (Refusal, ValueError) as error:
+            raise MalformedCommand(str(error)) from None
+        pairs = zip(batches, rates, strict=True)
+        return ReadPush(command, [None if batch is None else RowUpdate(batch, divisor, rate) for batch, rate in pairs])
+
+    def apply_pushes(self, index: int, pushes: Sequence[ReadPush]) -> BlockVersion:
         if index == self._part:
-            if isinstance(command, UpdateRows):
-                self.apply_rows(command, [command.rows])
-            elif command.kind is PushKind.GRADIENT:
-                raise MalformedCommand("a gradient of a part without rows")
-            else:
-                for store in self.stores:
-                    store.skip()
-            self._pieces.pop(command.contributors, None)
-        return super().apply_push(index, command, latest)
+            for position, store in enumerate(self.stores):
+                store.apply_each([push.rows[position] if push.rows else None for push in pushes])
+            for push in pushes if self._pieces else ():
+                self._pieces.pop(push.command.contributors, None)
+        return super().apply_pushes(index, pushes)
 
     def _sender(self, contributors: int) -> int:
         """Return the key for pending pieces. In an asynchronous model, the pieces of different ranks may interleave."""
@@ -211,18 +233,26 @@ class TableShard(Shard):
         """Advance every store by one step. Raises `MalformedCommand` before any change."""
         spec = self.info.create.spec
         try:
-            plan, batches = decode_plan(command.plan, spec), unpack_pieces(spec.tables, self._buckets, rows)
+            divisor, rates = self._scaling(command)
+            batches = unpack_pieces(spec.tables, self._buckets, rows)
         except (Refusal, ValueError) as error:
             raise MalformedCommand(str(error)) from None
-        divisor = float(self.info.divisor)
-        if plan.max_grad_norm is not None and command.norm >= 0:
-            divisor *= clip_divisor(command.norm, plan.max_grad_norm)
-        rates = table_rates(spec, plan, self.info.steps.rate_at(command.step))
         for store, batch, rate in zip(self.stores, batches, rates, strict=True):
             if batch is None:
                 store.skip()
             else:
                 store.apply(batch, divisor, rate)
+
+    def _scaling(self, command: UpdateRows) -> tuple[float, Sequence[float]]:
+        """Return the divisor of the gradients, and each table's learning rate. Raises `Refusal`."""
+        info = self.info
+        inputs = command.plan, command.norm, info.steps.rate_at(command.step)
+        if self._scaled is None or self._scaled[0] is not info or self._scaled[1] != inputs:
+            plan, divisor = decode_plan(command.plan, info.create.spec), float(info.divisor)
+            if plan.max_grad_norm is not None and command.norm >= 0:
+                divisor *= clip_divisor(command.norm, plan.max_grad_norm)
+            self._scaled = info, inputs, (divisor, table_rates(info.create.spec, plan, inputs[-1]))
+        return self._scaled[2]
 
     def pass_over(self, index: int, norm: float | None = None, contributors: int = 0) -> BlockVersion:
         if index != self._part:

@@ -12,18 +12,21 @@ import pytest
 import paramserver
 from paramserver.admin.rescue_replay import Limit, Push, ReplayedGroup
 from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason
 from paramserver.model.plan import StepPlan, encode_plan
 from paramserver.model.spec import Mode
 from paramserver.numerics.optimizers import adam
 from paramserver.numerics.tables.batches import summed
 from paramserver.numerics.tables.keys import distinct
 from paramserver.server.shard.leader.sum_kinds import sum_of
-from paramserver.server.shard.machine.batches import BATCH, encode_batch, split_batch
+from paramserver.server.shard.machine.batches import BATCH, BUNDLES, encode_batch, split_batch
 from paramserver.server.shard.machine.commands import PinShard, encode
 from paramserver.server.shard.machine.hashing import HASHED_EVERY, Coverage
 from paramserver.server.shard.machine.machine import ShardMachine
+from paramserver.server.shard.machine.rank_values import PutState
 from paramserver.server.shard.machine.results import RejectReason, Updated, each
 from paramserver.wire.frames import PushFrame, PushKind
+from paramserver.wire.records import POSITION_KEY
 from paramserver.wire.table_frames import pack
 from tests.unit.server.shard import kit
 
@@ -39,7 +42,8 @@ def push(rank, step, **more):
 def drawn_model(source):
     """Return a machine with one dense block and a table, in ASP or SSP, with or without parameter groups."""
     optimizer = source.choice([paramserver.adam(0.1), paramserver.adagrad(0.1), paramserver.sgd(0.1)])
-    table = paramserver.table(4, optimizer, max_rows=30, buckets=1, admit_after=2, expire_after_steps=5)
+    rules = source.choice([{}, {}, {"admit_after": 2, "expire_after_steps": 5}])
+    table = paramserver.table(4, optimizer, max_rows=30, buckets=1, **rules)
     mode = source.choice([{"mode": Mode.ASP}, {"mode": Mode.SSP, "staleness": 1}])
     spec = replace(kit.model_spec(ranks=RANKS, blocks=1, optimizer=optimizer, **mode), tables=(table.named("ids"),))
     spec = replace(spec, param_groups=(optimizer,)) if source.random() < 0.5 else spec
@@ -60,7 +64,9 @@ def drawn_push(source, info, block, rank, step):
     plan = encode_plan(StepPlan(groups))
     alone = replace(info, view=kit.view_of(spec, epochs=tuple(int(one == rank) for one in range(RANKS))))
     frame = PushFrame(block=block, step=step, kind=kind, payload=payload, crc=crc32c(payload), plan=plan)
-    return sum_of(info, block)(alone, block, step, plan).take(rank, frame).complete().payload
+    command = sum_of(info, block).alone(alone, rank, frame)
+    assert command == sum_of(info, block)(alone, block, step, plan).take(rank, frame).complete()
+    return command.payload
 
 
 def state_of(machine):
@@ -96,6 +102,44 @@ def test_a_batch_gives_the_state_of_its_pushes_applied_one_by_one(seed):
     assert applied > 10
 
 
+def position(rank, step, lease_epoch=1):
+    target = {"model": kit.MODEL, "generation": 1, "rank": rank, "lease_epoch": lease_epoch}
+    return encode(PutState(**target, step=step, key=POSITION_KEY, value=b"after %d" % step))
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_bundles_give_the_state_of_their_commands_applied_one_by_one(seed):
+    source = random.Random(seed)
+    opening = drawn_model(source)
+    bundled, single = kit.machine_with(opening), kit.machine_with(opening)
+    for _ in range(15):
+        shard, commands = single.shards[kit.MODEL], []
+        for rank in source.sample(range(RANKS), source.randint(1, RANKS)):
+            step = max(0, shard.block_versions[0].clocks[rank] - (source.random() < 0.2))
+            commands += [position(rank, step), *(drawn_push(source, shard.info, block, rank, step) for block in (0, 1))]
+        for command in commands:
+            single.apply(kit.as_entry(command))
+        bundled.apply(kit.as_entry(encode_batch(commands, BUNDLES)))
+        assert state_of(bundled) == state_of(single)
+    assert len(bundled.shards[kit.MODEL].values.records) >= RANKS
+
+
+def test_a_push_is_not_applied_without_its_position():
+    machine = kit.machine_with(kit.opening_commands(ASP))
+    commands = [position(0, 0, lease_epoch=7), position(1, 0), push(0, 0), push(1, 0)]
+    machine.apply(kit.as_entry(encode_batch(commands, BUNDLES)))
+    shard = machine.shards[kit.MODEL]
+    assert (shard.block_versions[0].clocks, [one.rank for one in shard.values.records]) == ((0, 1, 0, 0), [1])
+
+
+def test_the_stored_bundle_is_applied_and_matches_the_encoding():
+    ones = np.ones(kit.Layout(ASP).block_elements(0), np.float32)
+    stored = STORED.with_name("shard-bundle.command").read_bytes()
+    assert stored == encode_batch([position(2, 0), push(2, 0, values=ones)], BUNDLES)
+    shard = kit.machine_with([*kit.opening_commands(ASP), stored]).shards[kit.MODEL]
+    assert (shard.block_versions[0].clocks, shard.values.newest(POSITION_KEY, 2, 0).value) == ((0, 0, 1, 0), b"after 0")
+
+
 def test_batches_of_any_size_do_not_evade_the_digests():
     """No batch ends at a version that is due, because each has as many pushes as there are versions per digest."""
     machine = ShardMachine(kit.GROUP, all_compare_crcs=lambda: True)
@@ -124,8 +168,14 @@ def test_the_stored_batch_is_applied_and_matches_the_encoding():
         encode_batch([push(0, 0), push(1, 0, staged=True)]),
         encode_batch([push(0, 0), push(1, 0, model=kit.MODEL + 1)]),
         encode_batch([encode(kit.opening_commands(ASP)[-1])]),
+        encode_batch([position(0, 0), push(0, 0)]),
+        encode_batch([position(0, 0)], BUNDLES),
+        encode_batch([position(0, 0), push(0, 0, model=kit.MODEL + 1)], BUNDLES),
     ],
-    ids=["no header", "empty", "short", "long", "nested", "staged", "two models", "no update"],
+    ids=[
+        *("no header", "empty", "short", "long", "nested", "staged", "two models", "no update"),
+        *("position in a batch", "only a position", "another model's position"),
+    ],
 )
 def test_a_malformed_batch_has_no_effect(payload):
     machine = kit.machine_with(kit.opening_commands(ASP))
@@ -186,6 +236,46 @@ def test_pushes_get_an_entry_each_while_a_node_lacks_batches():
     node.leader.lacking = lambda _: [3]
     commit(node)
     assert pending_pushes(node) == [1, 1, 1]
+
+
+def bundling_rank(**last):
+    """Return a leader, and a rank that has sent two blocks and a position as a bundle."""
+    node, spec = kit.started(ranks=RANKS, blocks=2, mode=Mode.ASP)
+    rank = kit.Rank(node, spec)
+    rank.push(0, 0, bundled=True)
+    assert pending_pushes(node) == []
+    rank.send(replace(rank.frame(0, 1, position=b"here"), **last))
+    return node, rank
+
+
+def test_a_bundle_is_one_entry_and_gets_a_response_per_block():
+    node, rank = bundling_rank()
+    assert [len(split_batch(entry.payload)) for entry, _ in node.log.pending] == [3]
+    node.settle()
+    assert rank.replies.seen == [(0, 1, "APPLIED"), (1, 1, "APPLIED")]
+    assert node.machine.shards[kit.MODEL].values.newest(POSITION_KEY, 0, 0).value == b"here"
+    assert node.leader.sum_window.bytes == 0
+
+
+@pytest.mark.parametrize(
+    "fault",
+    [{"crc": 1}, {"block": 0}, {"step": 1}, {"bundled": True}, {"position": bytes(17 << 10)}],
+    ids=lambda one: min(one),
+)
+def test_no_part_of_a_rejected_bundle_is_logged(fault):
+    node, rank = bundling_rank(**fault)
+    node.settle()
+    shard = node.machine.shards[kit.MODEL]
+    assert rank.replies.refusal is not None
+    assert (shard.highest_version, shard.values.records, node.leader.sum_window.bytes) == (0, (), 0)
+
+
+def test_no_bundle_is_logged_while_a_node_lacks_bundles():
+    node, rank = bundling_rank()
+    node.settle()
+    node.leader.lacking = lambda _: [3]
+    rank.push(1, 0, position=b"later")
+    assert (pending_pushes(node), rank.replies.refusal.reason) == ([], Reason.NOT_READY)
 
 
 def test_a_batch_that_a_busy_log_rejected_is_proposed_again():

@@ -1,0 +1,165 @@
+"""Small asynchronous pushes that bypass the client's event loop behave like all others (`worker/push/direct.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import queue
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import pytest
+
+import paramserver
+import paramserver.aio
+from paramserver import errors
+from paramserver.lab.chaos import asynchronous
+from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.worker.push.direct import DirectTask
+from paramserver.worker.transport.lane_push_client import LanePushStream
+from tests.process.small import SMALL
+from tests.process.timeouts import CALM
+
+ONES = {"w": np.full(4, -1, np.float32)}
+ROWS = {"t": (np.arange(3), np.full((3, 1), -1, np.float32))}
+NAMES = (f"direct {number}" for number in itertools.count())
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(1, options=ServerOptions(flags=(*SMALL.flags, *CALM))) as running:
+        yield running
+
+
+@pytest.fixture
+def client(cluster):
+    with paramserver.connect(cluster.endpoints, timeout=100) as connected:
+        yield connected
+
+
+def settings(**more):
+    tables = {"t": paramserver.table(1, paramserver.sgd(1.0), max_rows=100, init_scale=0)}
+    dense = {"optimizer": paramserver.sgd(1.0), "initial": {"w": np.zeros(4, np.float32)}}
+    return {"tables": tables, "mode": paramserver.asp(), "ranks": 1, "rank": 0, **dense, **more}
+
+
+def started(client, name=None, **more):
+    """Return a model after its first push, which always uses the event loop."""
+    model = client.model(name or next(NAMES), **settings(**more))
+    model.push(ONES, rows=ROWS, position=1).result()
+    return model
+
+
+def push(model, **options):
+    future = model.push_pull(ONES, rows=ROWS, position=model.position + 1, **options)
+    assert isinstance(future._job, DirectTask)
+    return future
+
+
+def counts(model):
+    return {model.position, model.step, *model.pull()["w"], *model.tables["t"].lookup(ROWS["t"][0])[:, 0]}
+
+
+def test_push_completes_without_a_call_that_waits_and_calls_back_on_the_callback_thread(client):
+    model, called = started(client), queue.SimpleQueue()
+    for step in range(2, 20):
+        push(model).add_done_callback(lambda done: called.put((done.result()["w"][0], threading.current_thread())))
+        value, thread = called.get()
+        assert value == step
+        assert "lane" not in thread.name
+    assert counts(model) == {19}
+
+
+def test_reads_during_a_push_include_it(client):
+    model = started(client)
+    for step in range(2, 30):
+        future = push(model)
+        seen = model.tables["t"].lookup([0])[0, 0] if step % 2 else model.pull()["w"][0]
+        assert (seen, future.result()["w"][0]) == (step, step)
+
+
+def test_slow_push_times_out_with_its_cause_and_can_be_resumed(client):
+    model = started(client, name := next(NAMES), mode=paramserver.ssp(1), ranks=2)
+    with pytest.raises(errors.DeadlineExceeded, match="rank 1"):
+        push(model, timeout=1).result()
+    other = started(client, name, mode=paramserver.ssp(1), ranks=2, rank=1)
+    assert (model.wait()["w"][0], model.position, other.position) == (3, 2, 1)
+
+
+def test_closing_ends_a_push_that_waits(client):
+    model = started(client, mode=paramserver.ssp(1), ranks=2)
+    future = push(model)
+    model.close()
+    with pytest.raises(errors.OutcomeUnknown):
+        future.result()
+
+
+@pytest.mark.parametrize("frames_sent", [0, 1, 2])
+def test_push_that_ctrl_c_interrupts_counts_once(client, monkeypatch, frames_sent):
+    model, send_now = started(client), LanePushStream.send_now
+
+    def interrupted(self, frames):
+        if frames_sent:
+            send_now(self, frames[:frames_sent])
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(LanePushStream, "send_now", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            push(model)
+    model.wait()
+    assert counts(model) == {2}
+
+
+def test_asyncio_client(cluster):
+    async def train():
+        async with await paramserver.aio.connect(cluster.endpoints, timeout=100) as client:
+            model = await client.model(next(NAMES), **settings())
+            seen = [(await model.push_pull(ONES, rows=ROWS, position=step))["w"][0] for step in range(5)]
+            return seen, model.position, type(model._steps.pending._job)
+
+    assert asyncio.run(train()) == ([1, 2, 3, 4, 5], 4, DirectTask)
+
+
+def test_every_push_counts_once_while_leaders_are_killed_and_ranks_join():
+    ranks, stopped = 4, threading.Event()
+    with (
+        Cluster(options=SMALL) as cluster,
+        paramserver.connect(cluster.endpoints, timeout=100) as client,
+        ThreadPoolExecutor(ranks) as threads,
+    ):
+        models, workers = [], []
+
+        def work(model):
+            while not stopped.is_set():
+                rows = {asynchronous.TABLE: (asynchronous.KEYS, asynchronous.gradient(ranks, model.rank, model.step))}
+                model.push(rows=rows, position=model.step + 1).result()
+
+        def train():
+            goals = [model.step + 10 for model in models]
+            cluster.wait_for(
+                lambda: (
+                    all(one.step >= goal for one, goal in zip(models, goals, strict=True))
+                    or any(one.done() for one in workers)
+                ),
+                "steps",
+                100,
+            )
+
+        try:
+            for rank in range(ranks):
+                models.append(asynchronous.open_model(client, "killed", ranks, rank))
+                workers.append(threads.submit(work, models[-1]))
+                train()
+            (shard,) = models[0]._engine.model.shards
+            cluster.kill(cluster.leader_of(shard.group))
+            train()
+        finally:
+            stopped.set()
+        assert [one.result() for one in workers] == [None] * ranks
+        rows = client.model("killed").tables[asynchronous.TABLE].lookup(asynchronous.KEYS)
+        for rank, model in enumerate(models):
+            model.close()
+            with client.model("killed", rank=rank) as again:
+                assert asynchronous.problem(rows, rank, again.position) == ""
