@@ -30,8 +30,11 @@ class PaxosCore(ReplicaCore[Proposer]):
         self, random: Randomness, leadership_confirmed: Callable[[], bool], may_lead: Callable[[], bool]
     ) -> Proposer:
         state, durability, commit = self._state, self._durability, self._commit
-        self._acceptor = Acceptor(state, durability, commit, lambda to: self._replication.snapshots_due.append(to))
+        self._acceptor = Acceptor(state, durability, commit, self._send_snapshot)
         return Proposer(state, durability, commit, random, self._role_changed, leadership_confirmed, may_lead)
+
+    def _send_snapshot(self, proposer: ReplicaId) -> None:
+        self._replication.snapshots_due.append(proposer)
 
     def _from_leader(self, message: AnyMessage) -> bool:
         """Return whether the leader sent the message. In Paxos, acceptors also send entries and snapshots."""
