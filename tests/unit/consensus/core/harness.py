@@ -84,6 +84,14 @@ class Disk:
             or log_entry.index <= self.lost_snapshot
         )
 
+    def lose_tail(self, count: int) -> None:
+        """Lose up to `count` of the last entries above the snapshot, and mark the replica forgetful (W8 durability)."""
+        covered = self.snapshot.index if self.snapshot else 0
+        tail = [old for old in self.entries[-count:] if old.index > covered]
+        self.lost = {*self.lost, *((old.index, old.term) for old in tail)}
+        self.entries = self.entries[: len(self.entries) - len(tail)]
+        self.forgetful = True
+
     def corrupt(self, *, keep_up_to: int = 0) -> None:
         """Lose the snapshot and all entries above index `keep_up_to`, and mark the replica forgetful
         (W7 forgetful-replicas).

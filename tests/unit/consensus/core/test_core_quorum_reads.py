@@ -5,7 +5,7 @@ import struct
 import pytest
 
 from paramserver.consensus.core.interface import Configuration, HardState, ReplicaReport
-from paramserver.consensus.core.quorum_read import NO_REPORT, partners_of
+from paramserver.consensus.core.quorum_read import NO_REPORT
 from paramserver.wire import quorum_read
 from paramserver.wire.quorum_read import confirms, required_index
 from tests.unit.consensus.core.harness import Cluster, Disk, Host, follower, leader, log_of, meta
@@ -71,7 +71,7 @@ def test_forgetful_or_distrusted_replica_takes_no_part() -> None:
 
 def test_replicas_with_different_snapshots_confirm_each_other() -> None:
     restarted = Host(3, disk=Disk(HardState(1, 0, 2), snapshot=meta(2, 1)))
-    assert required(follower(1, 1), restarted) == 2
+    assert required(follower(1), restarted) == 2
 
 
 def test_both_followers_must_regard_pair_as_quorum() -> None:
@@ -97,7 +97,8 @@ def test_both_followers_must_regard_pair_as_quorum() -> None:
     ],
 )
 def test_partners_form_quorum_of_every_electorate(configuration: Configuration, partners: tuple[int, int]) -> None:
-    assert partners_of(configuration, 1) == partners
+    report = Host(1, configuration).core.report()
+    assert (report.partner, report.second_partner) == partners
 
 
 def test_report_survives_packing() -> None:

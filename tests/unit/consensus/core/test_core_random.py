@@ -1,9 +1,12 @@
-"""Safety under random faults, and tests of the safety checker itself.
+"""Safety and recovery under random requests and faults, and tests of the safety checker itself.
 
-The network drops, duplicates and reorders messages, disks lag, and replicas crash. The safety properties are checked
-after every event. The seed is a test parameter, and a failing seed replays exactly.
+search/random_driver.py describes the faults. The laws are checked after every input, and a failure prints the command
+that repeats its seed exactly.
 """
 
+import random
+from collections import Counter
+from functools import partial
 from itertools import combinations
 
 import pytest
@@ -11,54 +14,70 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from paramserver.consensus.core.errors import InvariantViolated
-from paramserver.consensus.core.interface import Configuration, HardState, Role
+from paramserver.consensus.core.interface import Configuration, HardState
 from paramserver.consensus.core.invariants import SafetyChecker, quorums_overlap
 from paramserver.consensus.core.quorum import has_quorum
-from tests.sampling import sample
+from tests.mutations import catalogue
+from tests.sampling import git, sample
 from tests.unit.consensus.core.harness import Cluster, Disk, Host, configuration_entry, entry, follower
-from tests.unit.consensus.core.random_faults import Chaos
+from tests.unit.consensus.core.search.laws import Violation
+from tests.unit.consensus.core.search.random_driver import run_seed
 from tests.unit.seeded import SEEDED
 
-
-@pytest.mark.parametrize("seed", sample(range(16), 1, pytest.mark.slow))
-@pytest.mark.usefixtures("protocol")
-def test_random_faults_preserve_safety(seed: int) -> None:
-    """The invariants hold through 2,500 random events. Afterwards, the group converges on one leader and one log."""
-    chaos = Chaos(seed, 3 + 2 * (seed % 2))
-    for _ in range(2500):
-        chaos.event()
-    # Remove all faults and let the replicas converge.
-    chaos.cut = set()
-    for _ in range(400):
-        for host in chaos.hosts.values():
-            host.persist()
-            host.core.tick(10)
-            for other in chaos.hosts:
-                host.core.connection(other, closed=False)
-            chaos.collect(host)
-        chaos.random.shuffle(chaos.network)
-        moving, chaos.network = chaos.network, []
-        for message in moving:
-            chaos.hosts[message.to].step(message)
-        for host in chaos.hosts.values():
-            chaos.collect(host)
-        chaos.check()
-    statuses = [host.core.status() for host in chaos.hosts.values()]
-    assert sum(status.role is Role.LEADER for status in statuses) == 1
-    ends = {(status.last_index, status.last_term, status.commit_index, status.applied_index) for status in statuses}
-    assert len(ends) == 1
-    assert statuses[0].commit_index == statuses[0].last_index
+EXPECTED_EVENTS = {
+    "commit": 300,
+    "leader": 40,
+    "read at a leader": 200,
+    "read at a follower": 80,
+    "rejected read": 500,
+    "quorum read at a leader": 20,
+    "quorum read at a follower": 20,
+    "change of voters": 5,
+    "snapshot": 10,
+    "restart": 20,
+    "lose_tail": 3,
+    "lose_log": 3,
+    "resumed": 10,
+    "stall": 5,
+    "step asleep": 10,
+}
+"""How often each event must occur in 30 seeds. The usual counts are about three times as high."""
+NEW_SEEDS = 40
 
 
-def test_random_faults_cover_expected_events() -> None:
-    """One long run includes many proposals and commits, several terms and a snapshot transfer."""
-    chaos = Chaos(3, 3)
-    for _ in range(8000):
-        chaos.event()
-    assert chaos.proposed > 50
-    assert max(host.term for host in chaos.hosts.values()) > 3
-    assert chaos.installed > 0
-    assert max(host.core.status().commit_index for host in chaos.hosts.values()) > 50
+def test_random_faults_preserve_safety(protocol: str) -> None:
+    """The laws hold in 30 fixed seeds, the group recovers from each, and together they reach every kind of event."""
+    seen: Counter[str] = Counter()
+    for seed in range(30):
+        seen += run_seed(protocol, seed)
+    assert {event: seen[event] for event, least in EXPECTED_EVENTS.items() if seen[event] < least} == {}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("block", sample(range(25), 1))
+def test_new_seeds_preserve_safety(protocol: str, block: int) -> None:
+    """The seeds are derived from the commit's files. A fault that they find may be older than the commit."""
+    first = random.Random(f"{git('rev-parse', 'HEAD^{tree}')} {protocol} {block}").getrandbits(32)
+    for seed in range(first, first + NEW_SEEDS):
+        run_seed(protocol, seed)
+
+
+@pytest.mark.slow
+@pytest.mark.rotating(1)
+@pytest.mark.parametrize(
+    ("mutation", "law"),
+    [
+        ("read_confirmed_by_an_earlier_term", "causality|stale read"),
+        ("quorum_read_ignores_term", "stale quorum read"),
+        ("quorum_read_before_own_commit", "stale quorum read"),
+        ("quorum_read_with_forgetful_replica", "stale quorum read"),
+    ],
+)
+def test_random_driver_finds_known_bug(protocol: str, mutation: str, law: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Many of the first 500 seeds reach each bug, so a change that shifts the seeds does not fail this test."""
+    catalogue.find(mutation).install(monkeypatch)
+    with pytest.raises(Violation, match=law):
+        list(map(partial(run_seed, protocol), range(500)))
 
 
 # --- the safety checker ---------------------------------------------------------------------------------------------

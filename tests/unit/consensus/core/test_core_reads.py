@@ -310,6 +310,20 @@ def test_forwarded_read_needs_no_round_only_if_its_sender_completes_a_quorum(con
     assert bool(of(Heartbeat, sent, to=3)) != at_once
 
 
+def test_forwarded_read_needs_old_voters_of_joint_configuration() -> None:
+    """Replicas 1 and 4 are a majority of the new voters, but replicas 2 and 3 can still elect another leader
+    (bug: forwarded_read_ignores_old_voters).
+    """
+    host = serving_leader(configuration=LEARNING)
+    host.respond_to_round(4, 1, match=host.core.status().last_index)
+    host.core.propose_membership(MembershipChange((1, 2, 4)))
+    host.persist()
+    sent = host.step(host.message(ReadRequest, sender=4, token=9))
+    assert of(ReadResponse, sent) == []
+    (number,) = rounds(sent)
+    assert not only(ReadResponse, host.respond_to_round(2, number)).refused
+
+
 def test_read_is_forwarded_only_once_term_is_durable() -> None:
     """A follower delays a read request until its new term is on disk. In simulator seed 5034, a replica sent a
     request in term 4, lost power, and restarted in term 3.

@@ -239,6 +239,18 @@ def test_late_acknowledgement_of_an_earlier_term_does_not_count() -> None:
     assert host.core.status().commit_index == 0
 
 
+def test_late_append_of_an_earlier_term_commits_nothing() -> None:
+    """A leader is elected again, and a request of its earlier term arrives late. The response has the new term, but the
+    follower's entry 2 is not the leader's (bug: earlier_term_append_acknowledged).
+    """
+    host = leader(1, term=2)
+    peer = follower(1, 2, term=host.term)
+    (response,) = peer.append(entry(1, 1, b"1.1"), term=1)
+    host.step(response)
+    assert response.term == host.term
+    assert (host.core.status().match[2], host.core.status().commit_index) == (0, 0)
+
+
 def test_match_beyond_the_log_is_dropped() -> None:
     host = leader(1)
     host.match(2, 50)
