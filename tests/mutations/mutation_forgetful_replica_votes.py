@@ -7,7 +7,7 @@ HAZARD = "23: a replica whose acknowledged entries are gone helps to elect a lea
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_rejoin.py::test_forgetful_replica_does_not_vote",
     "tests/unit/consensus/core/test_core_rejoin.py::test_committed_entry_survives_loss_of_one_of_two_copies",
-    "tests/unit/consensus/core/test_core_churn.py::test_random_membership_changes_preserve_safety",
+    "tests/unit/consensus/core/test_core_random.py::test_random_faults_preserve_safety",
 ]
 
 

@@ -9,7 +9,7 @@ NAME = "read_before_own_commit"
 HAZARD = "14: a leader serves ReadIndex before it has committed an entry in its term"
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_reads.py::test_read_waits_until_leader_commits_in_its_term",
-    "tests/unit/consensus/core/test_core_random_reads.py::test_reads_are_never_stale_under_random_faults",
+    "tests/unit/consensus/core/test_core_random.py::test_random_faults_preserve_safety",
 ]
 
 

@@ -8,7 +8,7 @@ NAME = "read_rides_on_an_old_round"
 HAZARD = "15: a leader serves stale reads after a pause longer than the election timeout"
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_reads.py::test_round_completed_before_read_does_not_confirm_it",
-    "tests/unit/consensus/core/test_core_random_reads.py::test_reads_are_never_stale_under_random_faults",
+    "tests/unit/consensus/core/test_core_random.py::test_random_faults_preserve_safety",
 ]
 
 

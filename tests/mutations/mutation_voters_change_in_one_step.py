@@ -8,7 +8,7 @@ HAZARD = "18: several voters change without a joint configuration, which allows 
 CAUGHT_BY = [
     "tests/paper/test_paper_membership.py::test_dissertation_4_3_old_and_new_majorities_never_decide_independently",
     "tests/unit/consensus/core/test_core_membership.py::test_a_change_of_voters_passes_through_a_joint_configuration",
-    "tests/unit/consensus/core/test_core_churn.py::test_random_membership_changes_preserve_safety",
+    "tests/unit/consensus/core/test_core_random.py::test_random_faults_preserve_safety",
 ]
 
 
