@@ -20,6 +20,7 @@ from paramserver.worker.tables.names import full_name, is_unnamed, places, with_
 log = logging.getLogger("paramserver")
 
 _SETTINGS = ("admit_after", "expire_after_steps")
+_RESIZABLE = (Mode.FIXED, Mode.SSP, Mode.ASP)
 _FROZEN = sgd(0.0)
 """The optimizer of a table that the script has frozen, and so names no optimizer for."""
 _UNNAMED_RESIZE = re.compile(r"\d+ ranks")
@@ -40,7 +41,7 @@ class Change:
         remove: The tables, tensors or submodules that the script no longer has. Their stored values are deleted.
         fresh: The tensors or submodules that start from the script's values, without optimizer state.
         name: Identifies the change in place of its other arguments. To repeat a change, give it a new name.
-        ranks: The new number of ranks of a synchronous model. Without `name`, it applies whenever the model has
+        ranks: The new number of ranks of a model that is not elastic. Without `name`, it applies whenever the model has
             another number, so `Change(ranks=world_size)` can stay in the script.
     """
 
@@ -95,7 +96,7 @@ def suggested(found: ModelSpec, asked: ModelSpec) -> str | None:
     """Return the change that a script with a different spec lacks, or None if no change can give it that spec."""
     if found.ranks == asked.ranks:
         return "Change()" if differs(found, asked) else None
-    possible = found.mode is Mode.FIXED and _comparable(replace(found, ranks=asked.ranks), asked)
+    possible = found.mode in _RESIZABLE and _comparable(replace(found, ranks=asked.ranks), asked)
     return f"Change(ranks={asked.ranks})" if possible else None
 
 
@@ -188,8 +189,8 @@ def planned(found: ModelSpec, asked: ModelSpec, changes: Sequence[Declared]) -> 
                 return plan
         return None
     if sizes := [one.ranks for one in pending(found, changes) if isinstance(one, _Resize)]:
-        if found.mode is not Mode.FIXED:
-            cause = f"Change(ranks=) needs a synchronous model with fixed ranks, but {found.name!r} has the mode"
+        if found.mode not in _RESIZABLE:
+            cause = f"Change(ranks=) needs a model with fixed ranks, ASP or SSP, but {found.name!r} has the mode"
             raise InvalidArgument(f"{cause} {found.mode.name}", "keep ranks=, or start a new model from its weights")
         if sizes[-1] != asked.ranks:
             cause = f"the script has Change(ranks={sizes[-1]}), but opens model {found.name!r} with ranks={asked.ranks}"
@@ -258,6 +259,16 @@ class Plan:
             self._check_nothing_is_undone(changes, new=bool(edits))
         self.recorded = bool(changes)
         """Whether the history gets the entry."""
+
+    @property
+    def sets_ranks(self) -> bool:
+        """Whether a new change declares a number of ranks, which may be the number that the model has."""
+        return any(isinstance(one, _Resize) for one in self.entry.changes)
+
+    @property
+    def edits(self) -> bool:
+        """Whether the plan changes more than the number of ranks."""
+        return any(self.entry[2:-1]) or any(not one.startswith("ranks=") for one in self.entry.settings)
 
     def _check_names(self, change: Declared, earlier: Sequence[Declared], later: Sequence[Declared]) -> None:
         """Reject unknown names. A model that has missed several changes may never have had what one of them names."""
@@ -348,8 +359,7 @@ class Plan:
                 cause = f"the script has {back[0]}, which model {self._found.name!r} lost at {entry}"
                 raise InvalidArgument(cause, hint)
         had = {_identity(one): one for entry in history for one in entry.changes if any(one)}
-        edited = any(self.entry[2:-1]) or any(not one.startswith("ranks=") for one in self.entry.settings)
-        if edited and any(map(any, changes)) and (latest := [*had][-1]) not in map(_identity, changes):
+        if self.edits and any(map(any, changes)) and (latest := [*had][-1]) not in map(_identity, changes):
             cause = f"the script differs from model {self._found.name!r}, and lacks its latest change, {had[latest]}"
             raise InvalidArgument(cause, hint)
 

@@ -26,10 +26,9 @@ from paramserver.numerics.tables.keys import member_numbers
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, float32
-from paramserver.wire.records import POSITION_KEY, TRACKED_KEY, Record
+from paramserver.worker.checkpoint import resize
 from paramserver.worker.checkpoint.change import Plan, warn_not_reset
 from paramserver.worker.checkpoint.contents import Checkpoint, check_new_weights, initial_scalars
-from paramserver.worker.checkpoint.half_pushes import applied_rows
 from paramserver.worker.checkpoint.load import Loader
 from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.checkpoint.shared_state import has_shared_state, read_with_shared_state
@@ -49,13 +48,18 @@ log = logging.getLogger("paramserver")
 
 def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
     """Return the changed checkpoint. `initial` has the values of new and reset tensors."""
+    if saved.spec.mode.asynchronous and plan.sets_ranks:
+        if plan.spec.ranks != saved.spec.ranks:
+            saved = resize.asynchronous(saved, plan.spec.ranks)
+        if not plan.edits:
+            return _only_resized(plan, saved)
     resized = plan.spec.ranks != saved.spec.ranks
     same_blocks = (plan.spec.tensors, plan.spec.block_bytes) == (saved.spec.tensors, saved.spec.block_bytes)
     # The old number of workers may no longer be available, so the new workers finish a partly applied step.
     if saved.unfinished is not None and not (resized and same_blocks and not plan.entry.reset):
         cause = f"model {saved.spec.name!r} was stopped in the middle of a step"
         raise FailedPrecondition(cause, "run the previous script for one more step, and then change the model")
-    old, rows = Layout(saved.spec), _scalar_rows(saved)
+    old, rows = Layout(saved.spec), resize.scalar_rows(saved)
     _check_batches_are_complete(saved)
     saved = replace(saved, records=tuple(one for one in saved.records if one.key != APPLIED_KEY))
     # A worker may have died during an asynchronous push. That push counts as complete, so no value gets it twice.
@@ -85,7 +89,7 @@ def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
         weights=flats[0],
         slots=tuple(flats[1:]),
         scalars=saved.scalars if saved.unfinished else _scalars(plan, old, rows, new, ticks),
-        records=_inherited(saved, spec.ranks) if resized else saved.records,
+        records=resize.synchronous_records(saved, spec.ranks) if resized else saved.records,
         tables=tables,
         part_clocks=(ticks,) if ticks and tables else (),
     )
@@ -108,35 +112,17 @@ def _rescaled_rates(saved: Checkpoint, spec: ModelSpec) -> tuple[tuple[int, floa
     return tuple((step, float32(rate * new / old)) for step, rate in saved.rates)
 
 
-def _scalar_rows(saved: Checkpoint) -> list[tuple[float, ...]]:
-    layout = Layout(saved.spec)
-    return [tuple(saved.scalars[at, : len(first_scalars(layout, at))].tolist()) for at in range(layout.blocks)]
+def _only_resized(plan: Plan, saved: Checkpoint) -> Checkpoint:
+    """Record the change of a resized checkpoint. Its blocks and parts stay as they are, so half a batch can remain."""
+    history = (*(saved.spec.history or ()), plan.entry._replace(step=saved.step))
+    return replace(saved, spec=replace(saved.spec, tables=tuple(one.spec for one in saved.tables), history=history))
 
 
 def _check_batches_are_complete(saved: Checkpoint) -> None:
     """Reject half a push that has a position, because counting it as complete would lose events (S27 positions)."""
-    by_block = [*(clocks.in_scalars(saved.spec, one) for one in _scalar_rows(saved)), *saved.part_clocks]
-    applied = applied_rows(saved)
-    for record in saved.records if saved.spec.mode.asynchronous else ():
-        steps = {one[record.rank] for one in by_block}
-        if record.rank in applied:  # After a load, some rows may be ahead of their part's clock.
-            steps.add(applied[record.rank].step + 1)
-        if record.key == POSITION_KEY and steps == {record.step, record.step + 1}:
-            cause = f"model {saved.spec.name!r} has only a part of the last batch of rank {record.rank}"
-            raise FailedPrecondition(cause, "run the previous script until that rank has pushed once, and try again")
-
-
-def _inherited(saved: Checkpoint, ranks: int) -> tuple[Record, ...]:
-    """Return the records for another number of ranks, which all resume from the newest tracked state of rank 0.
-
-    Each remaining rank keeps its own position.
-    """
-    records = {one.key: one for one in saved.records if not one.rank}
-    positions = [one for one in saved.records if one.key == POSITION_KEY and 0 < one.rank < ranks]
-    if (tracked := records.get(TRACKED_KEY)) is None:
-        return (*records.values(), *positions)
-    others = (one for key, one in records.items() if not key.startswith(TRACKED_KEY))
-    return (*others, *positions, replace(tracked, key=f"{TRACKED_KEY}/{saved.spec.ranks}"))
+    if halves := resize.half_batches(saved):
+        cause = f"model {saved.spec.name!r} has only a part of the last batch of rank {min(halves)}"
+        raise FailedPrecondition(cause, "run the previous script until that rank has pushed once, and try again")
 
 
 def _scalars(plan: Plan, old: Layout, rows: Sequence[tuple[float, ...]], new: Layout, ticks: clocks.Clocks) -> Any:

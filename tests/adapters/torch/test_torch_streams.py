@@ -120,6 +120,27 @@ def test_step_stores_a_position_and_track_makes_its_batch_pending_again(servers,
     assert counts(servers, f"position {mode}", 5) == [1] * 5
 
 
+def test_all_ranks_of_a_resized_asynchronous_model_continue_the_tracked_state(servers):
+    """Five steps are divided among two ranks, so the ranks start at different steps. Neither repeats one."""
+    source = MemorySource(40, 0)
+
+    def work(rank, ranks):
+        totals = {"batches": 0}
+        net, optimizer = opened(servers, "resized", "asp", rank, ranks, change=paramserver.Change(ranks=ranks))
+        with optimizer:
+            optimizer.track(totals=totals)
+            for batch in optimizer.model.stream(source, batch_size=8, follow=False):
+                step(net, optimizer, batch)
+                totals["batches"] += 1
+            return optimizer.model.step, totals["batches"]
+
+    assert work(0, 1) == (5, 5)
+    source.append(0, 8)
+    source.append(1, 8)
+    assert [work(rank, 2) for rank in range(2)] == [(4, 6), (3, 6)]
+    assert counts(servers, "resized", 56) == [1] * 56
+
+
 @pytest.mark.parametrize("options", [{"update_on": "workers"}, {"local_update": True}], ids=str)
 def test_optimizers_that_cannot_store_a_position_say_so(servers, options):
     net = torch.nn.Linear(1, 1)

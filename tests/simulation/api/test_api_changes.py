@@ -149,10 +149,10 @@ def test_new_ranks_finish_a_partly_applied_step(cluster, client, tmp_path):
     assert [{key: one.tolist() for key, one in own.items()} for own in cluster.together(step, models)] == [expected] * 2
 
 
-def test_an_asynchronous_model_keeps_its_ranks(client):
-    opened(client, name := next(NAMES), mode=paramserver.ssp(1), ranks=1).close()
-    with pytest.raises(InvalidArgument, match="has the mode SSP"):
-        opened(client, name, Change(ranks=2), mode=paramserver.ssp(1), ranks=2)
+def test_an_elastic_model_keeps_its_ranks(client):
+    opened(client, name := next(NAMES), mode=paramserver.bsp(elastic=True), ranks=1).close()
+    with pytest.raises(InvalidArgument, match="has the mode ELASTIC"):
+        opened(client, name, Change(ranks=2), mode=paramserver.bsp(elastic=True), ranks=2)
 
 
 def test_a_model_without_a_record_loses_nothing_on_a_guess(client, tmp_path, caplog):
