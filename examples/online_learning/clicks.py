@@ -1,7 +1,7 @@
 """A click model that learns from a partitioned stream with FTRL, and counts every event exactly once.
 
-The stream is a directory of append-only files, one per partition, with one JSON event per line. Each push carries the
-offsets at which its batch ends, so a restarted worker neither repeats nor skips an event.
+The stream is a directory of append-only files, one per partition, with one JSON event per line. `model.stream` stores
+the offsets with each push, so a restarted worker neither repeats nor skips an event.
 
     python clicks.py produce stream --events 100000
     paramserver launch -n 2 -- python clicks.py train stream
@@ -12,11 +12,9 @@ The commands need servers in PARAMSERVER_SERVERS. docs/tutorial-online.md explai
 """
 
 import argparse
-import hashlib
 import json
 import os
 import sys
-import time
 from collections import Counter
 from pathlib import Path
 
@@ -25,20 +23,13 @@ import numpy as np
 import paramserver
 
 PARTITIONS = 4
-BATCH = 256
-"""The most events that a batch takes from one partition."""
 FIELDS = ("site", "ad", "hour")
-
-
-def key_of(feature):
-    """Hash a feature to a 64-bit key. Python's own hash() differs between processes."""
-    return int.from_bytes(hashlib.blake2b(feature.encode(), digest_size=8).digest(), "little", signed=True)
 
 
 def keys_of(events):
     """Return one row of keys per event: the bias, and then each field's value."""
-    rows = [[key_of("bias"), *(key_of(f"{field}={event[field]}") for field in FIELDS)] for event in events]
-    return np.array(rows, np.int64).reshape(len(events), 1 + len(FIELDS))
+    features = [["bias", *(f"{field}={event[field]}" for field in FIELDS)] for event in events]
+    return paramserver.hash_keys(features).reshape(len(events), 1 + len(FIELDS))
 
 
 def probabilities(table, keys):
@@ -50,59 +41,24 @@ def predict(weights, events):
     return probabilities(weights.tables["weights"], keys_of(events))
 
 
-def read(stream, partition, start, end=None):
-    """Return a partition's events from the offset `start`, and the offset after them.
-
-    With `end`, return exactly the events up to that offset. Otherwise, return the next batch, which may be empty.
-    """
-    events: list[dict] = []
-    with open(stream / f"{partition}.jsonl", "rb") as file:
-        file.seek(start)
-        while len(events) < BATCH if end is None else start < end:
-            if not (line := file.readline()).endswith(b"\n"):
-                if end is not None:
-                    raise EOFError(f"partition {partition} ends before offset {end}, which the model has reached")
-                break  # The producer has not finished this line.
-            events.append(json.loads(line))
-            start += len(line)
-    return events, start
-
-
 def train(arguments):
     rank, ranks = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
     tables = {
         "weights": paramserver.table(1, paramserver.ftrl(0.1, l1=arguments.l1), max_rows=100_000, init_scale=0),
         "seen": paramserver.table(1, paramserver.sgd(1.0), max_rows=100_000, init_scale=0),
     }
+    changes = [paramserver.Change(name=f"l1={arguments.l1}"), paramserver.Change(ranks=ranks)]
     with paramserver.connect() as client:
-        # The model stores its number of ranks, so the partitions cannot move to a rank that lacks their offsets.
-        model = client.model(
-            "clicks",
-            tables=tables,
-            mode=paramserver.asp(),
-            rank=rank,
-            ranks=ranks,
-            change=paramserver.Change(name=f"l1={arguments.l1}"),
-        )
-        beginning = dict.fromkeys(range(rank, PARTITIONS, ranks), 0)
-        print(f"starting at step {model.step}, offsets {model.position or beginning}")
-        while True:
-            # After a crash, the batch up to `pending_position` may be partly applied, and must be repeated exactly.
-            start, pending = model.position or beginning, model.pending_position or {}
-            events, end = [], {}
-            for partition, offset in start.items():
-                more, end[partition] = read(arguments.stream, partition, offset, pending.get(partition))
-                events += more
-            if not events:
-                if not arguments.follow:
-                    break
-                time.sleep(0.1)
-                continue
-            keys, clicked = keys_of(events), np.array([event["clicked"] for event in events])
-            errors = probabilities(model.tables["weights"], keys) - clicked
-            gradients = np.broadcast_to(errors[:, None, None], (*keys.shape, 1))
-            rows = {"weights": (keys, gradients), "seen": (keys[:, 1], np.full((len(keys), 1), -1.0))}
-            model.push(rows=rows, position=end).result()
+        model = client.model("clicks", tables=tables, mode=paramserver.asp(), rank=rank, ranks=ranks, change=changes)
+        for batch in model.stream(paramserver.FileSource(arguments.stream), follow=arguments.follow):
+            try:
+                events = [json.loads(line) for line in batch]
+                keys, clicked = keys_of(events), np.array([event["clicked"] for event in events], np.float32)
+                errors = probabilities(model.tables["weights"], keys) - clicked
+                gradients = np.broadcast_to(errors[:, None, None], (*keys.shape, 1))
+                model.push(rows={"weights": (keys, gradients), "seen": (keys[:, 1], np.full((len(keys), 1), -1.0))})
+            except (ValueError, KeyError, paramserver.errors.NonFinite) as error:
+                batch.skip(error)
         print(f"reached the end of the stream at step {model.step}")
 
 
@@ -122,10 +78,10 @@ def produce(arguments):
 def check(arguments):
     """Compare each site's number of events in the stream with its row in the table `seen`."""
     lines = (line for path in arguments.stream.glob("*.jsonl") for line in path.read_text().splitlines())
-    expected = Counter(key_of(f"site={json.loads(line)['site']}") for line in lines)
+    expected = Counter(f"site={json.loads(line)['site']}" for line in lines)
     with paramserver.connect() as client:
         model = client.model("clicks")
-        seen, totals = model.tables["seen"].lookup(list(expected))[:, 0], model.totals()
+        seen, totals = model.tables["seen"].lookup(paramserver.hash_keys(list(expected)))[:, 0], model.totals()
         zeros = sum(int((rows == 0).sum()) for _, rows in model.tables["weights"].scan())
     wrong = int((seen != list(expected.values())).sum())
     print(f"{expected.total()} events in the stream, {seen.sum(dtype=float):.0f} counted, {wrong} sites differ")

@@ -65,8 +65,9 @@ def test_tutorial_works_as_written(tmp_path):
 
         run("produce")
         run("train")
-        assert "set l1=20.0 for weights instead of 1.0" in run("--l1")
-        assert "3000 events in the stream, 3000 counted, 0 sites differ" in run("check")
+        run("produce")
+        assert "set l1=20.0 for weights instead of 1.0, ranks=3" in run("--l1")
+        assert "6000 events in the stream, 6000 counted, 0 sites differ" in run("check")
         run("model export")
         live, fixed = ports.numbers
         await_ready(

@@ -1,6 +1,9 @@
 """`DistributedOptimizer` on a stream: `model.stream` and `step(position=)` (S28 partitions)."""
 
+import runpy
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -13,6 +16,7 @@ from tests.simulation.counted_events import MemorySource
 
 MODES = {"asp": paramserver.asp(), "ssp": paramserver.ssp(1), "bsp": paramserver.bsp()}
 EVENTS_MAX = 2048
+EXAMPLES = Path(__file__).parents[3] / "examples" / "online_learning"
 
 
 class Counts(torch.nn.Module):
@@ -149,3 +153,13 @@ def test_optimizers_that_cannot_store_a_position_say_so(servers, options):
         for call in (lambda: own.model.stream(MemorySource(1)), lambda: own.step(position=1)):
             with pytest.raises(errors.FailedPrecondition, match=r"stream\(\) and step\(position=\)"):
                 call()
+
+
+def test_the_deepfm_example_learns_and_skips_a_malformed_event(servers, tmp_path, monkeypatch, capsys, caplog):
+    """A constant prediction has a loss of 0.59 on this stream, and the true probabilities one of 0.51."""
+    monkeypatch.setenv("PARAMSERVER_SERVERS", servers)
+    runpy.run_path(str(EXAMPLES / "clicks.py"))["produce"](SimpleNamespace(stream=tmp_path, events=22_000))
+    (tmp_path / "bad.jsonl").write_text("{\n")
+    runpy.run_path(str(EXAMPLES / "deepfm.py"))["train"](paramserver.FileSource(tmp_path), False)
+    assert float(capsys.readouterr().out.split()[-1]) < 0.56
+    assert "partition 'bad.jsonl' from 0 to 2" in caplog.text
