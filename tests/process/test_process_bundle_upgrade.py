@@ -15,6 +15,7 @@ from paramserver.admin.status import reached
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.processes.child import Child
 from tests.compat.archives import environment_of
+from tests.process.locks_helpers import await_output
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
@@ -51,6 +52,7 @@ if __name__ == "__main__":
 
 @pytest.mark.timeout(400)
 def test_every_event_counts_once_and_bundles_begin_after_the_last_upgrade(tmp_path):
+    """Afterwards, the cluster rejects a downgraded server, which could not apply the bundles."""
     older, script, stopped = environment_of("2e2517bc"), tmp_path / "counting_worker.py", threading.Event()
     script.write_text(WORKER)
     worker = runpy.run_path(str(script))
@@ -100,3 +102,6 @@ def test_every_event_counts_once_and_bundles_begin_after_the_last_upgrade(tmp_pa
         rows = models[0].tables.lookup(dict.fromkeys("ab", worker["KEYS"]), consistency=paramserver.LINEARIZABLE)
         counts = np.vstack([models[0].pull(consistency=paramserver.LINEARIZABLE)["w"], *rows.values()])
         assert (counts == [model.position for model in models]).all()
+
+        assert cluster.servers[3].terminate(60) == 0
+        await_output(cluster, cluster.start_child("downgraded", replaced.command, older), "bundled pushes")

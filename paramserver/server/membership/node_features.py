@@ -14,6 +14,7 @@ from paramserver.server.assembly import Assembly
 from paramserver.server.catalogue.state import NodeRecord
 from paramserver.server.features import (
     BATCHES,
+    BUNDLES,
     CHOSEN_GROUPS,
     CLOSED_CLUSTERS,
     GROUPS,
@@ -116,6 +117,7 @@ class NodeFeatures:
         if any(shard.info.create.spec.mode.asynchronous for shard in shards):
             # The state does not show whether a log holds batches, so assume that they are used as soon as they may be.
             known = self._of_peers()
-            if all(BATCHES in (known.get(node) or (BATCHES,)) for node in self._holders()):
-                names.add(BATCHES)
+            for name in (BATCHES, BUNDLES):
+                if all(name in (known.get(node) or (name,)) for node in self._holders()):
+                    names.add(name)
         return names | {GROUPS for shard in shards if shard.extended}
