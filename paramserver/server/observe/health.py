@@ -18,6 +18,7 @@ from paramserver.server.catalogue.state import NodeRecord, NodeState
 from paramserver.server.observe.node_status import (
     Answer,
     BlockReport,
+    GroupReport,
     NodeReport,
     PaceReport,
     PeerReport,
@@ -49,6 +50,27 @@ class ClusterHealth:
     """A sentence that names what limits training. It is empty if no worker is connected."""
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class _Survey:
+    """The facts about nodes and groups that the steps of `judge` share."""
+
+    responding: Sequence[NodeReport]
+    members: Sequence[NodeReport]
+    """The responding servers, without those that have a node's number but not its data directory."""
+    nodes: dict[int, NodeReport]
+    """The members, by number."""
+    silent: list[UnreachableNode]
+    serving: dict[int, int]
+    """The node of each group's serving leader, or 0 if the group has none."""
+    led: dict[int, GroupReport]
+    """The report of each serving leader, by group."""
+    holders: set[int]
+    """The nodes on which a serving leader lists a replica."""
+    mattering: set[int]
+    """The nodes that count towards the cluster's size, according to `nodes_that_matter`."""
+    draining: set[int]
+
+
 def judge(
     answers: Sequence[Answer], groups: Iterable[int] = (), records: Mapping[int, NodeRecord] | None = None
 ) -> ClusterHealth:
@@ -60,51 +82,122 @@ def judge(
         records: The metadata group's records of the nodes. Without them, each server is taken for the node that it
             claims to be, and no node for draining.
     """
-    responding = reached(answers)
+    survey = _survey(answers, groups, records)
+    findings, unwritable = _judge_groups(survey, _doubts(survey, records))
+    absent = _absent(survey)
+    problems = [
+        *findings,
+        *_placement_warnings(survey),
+        *_reported(survey.responding),
+        *(_why_silent(one, survey.members) for one in absent),
+    ]
+    outage = _outage(survey.serving, unwritable)
+    responding = len(survey.responding)
+    summary = (
+        f"{responding} of {responding + len(absent)} nodes respond; {outage or 'every group has a working leader'}"
+    )
+    leaders = [survey.nodes[number] for number in set(survey.serving.values()) - {0}]
+    lags = {node.node: _lag_seconds(leaders, node.node) for node in survey.responding}
+    peers = [peer for node in survey.nodes.values() if node.pace for peer in node.pace.peers]
+    level = _level(outage, problems)
+    return ClusterHealth(level, summary, problems, survey.serving, lags, _bottleneck(survey.nodes, peers))
+
+
+def _survey(answers: Sequence[Answer], groups: Iterable[int], records: Mapping[int, NodeRecord] | None) -> _Survey:
     members = reached(without_strangers(answers, records))
     nodes = {node.node: node for node in members}
     silent = [one for one in answers if isinstance(one, UnreachableNode)]
-    serving = dict.fromkeys(sorted({CATALOGUE_GROUP, *groups, *(s.group for n in members for s in n.groups)}), 0)
+    serving, led = _serving_leaders(members, groups)
+    holders = {member.node for state in led.values() for member in state.members}
+    serves = {node.node for node in members if node.state == "serving"}
+    return _Survey(
+        responding=reached(answers),
+        members=members,
+        nodes=nodes,
+        silent=silent,
+        serving=serving,
+        led=led,
+        holders=holders,
+        mattering=nodes_that_matter({*nodes, *holders, *(one.node for one in silent)}, serves, holders),
+        draining={number for number, one in (records or {}).items() if one.state is NodeState.DRAINING},
+    )
+
+
+def _serving_leaders(
+    members: Sequence[NodeReport], groups: Iterable[int]
+) -> tuple[dict[int, int], dict[int, GroupReport]]:
+    """Return the node of each group's serving leader (0 if there is none), and the reports of those leaders."""
+    hosted = (state.group for node in members for state in node.groups)
+    serving = dict.fromkeys(sorted({CATALOGUE_GROUP, *groups, *hosted}), 0)
     led = {}
     for group in serving:
         leader = leader_of(members, group)
-        if leader is not None and (state := leader.group(group)) is not None and state.serving:
+        if leader is None:
+            continue
+        state = leader.group(group)
+        if state is not None and state.serving:
             serving[group], led[group] = leader.node, state
-    holders = {member.node for state in led.values() for member in state.members}
-    serves = {node.node for node in members if node.state == "serving"}
-    mattering = nodes_that_matter({*nodes, *holders, *(one.node for one in silent)}, serves, holders)
-    draining = {number for number, one in (records or {}).items() if one.state is NodeState.DRAINING}
-    # While a cluster starts, its nodes are not all recorded yet.
-    unrecorded = set() if records is None else {n for n in nodes if n not in records or not records[n].node_uuid}
-    doubts = dict.fromkeys(draining, "is draining") | dict.fromkeys(unrecorded, "is not recorded yet")
-    doubts |= dict.fromkeys({one.node for one in responding} - nodes.keys(), "has no intact replica")
+    return serving, led
+
+
+def _doubts(survey: _Survey, records: Mapping[int, NodeRecord] | None) -> dict[int, str]:
+    """Return the nodes whose replicas must not count towards redundancy, each with its most serious reason."""
+    doubts = dict.fromkeys(survey.draining, "is draining")
+    if records is not None:
+        # While a cluster starts, its nodes are not all recorded yet.
+        unrecorded = (number for number in survey.nodes if number not in records or not records[number].node_uuid)
+        doubts |= dict.fromkeys(unrecorded, "is not recorded yet")
+    strangers = {one.node for one in survey.responding} - survey.nodes.keys()
+    return doubts | dict.fromkeys(strangers, "has no intact replica")
+
+
+def _judge_groups(survey: _Survey, doubts: Mapping[int, str]) -> tuple[list[str], list[int]]:
+    """Return the problems of the groups that have a leader, and the groups that cannot commit writes.
+
+    Groups with the same problem share one message.
+    """
     findings: dict[str, list[int]] = defaultdict(list)
     unwritable = []
-    for group, state in led.items():
-        leader = nodes[serving[group]]
-        if cause := why_unwritable(leader, state, nodes):
+    staying = len(survey.mattering - survey.draining)
+    for group, state in survey.led.items():
+        leader = survey.nodes[survey.serving[group]]
+        if cause := why_unwritable(leader, state, survey.nodes):
             unwritable.append(group)
             findings[f"cannot commit writes: {cause}"].append(group)
-        elif finding := why_incomplete(leader, state, nodes, doubts, len(mattering - draining)):
+        elif finding := why_incomplete(leader, state, survey.nodes, doubts, staying):
             findings[finding].append(group)
-    problems = [f"{_named(some)} {text}" for text, some in findings.items()]
-    placed = [node for node in members if node.node in holders or node.node in mattering - draining]
-    problems += [*zone_warnings(placed), *machine_warnings(placed), *_reported(responding)]
-    is_known = all(serving.values()) and all(state.members for state in led.values())
-    # An address of no known node, such as that of a removed one, could be any silent member's.
-    missed = (mattering - nodes.keys()) | ({0} if holders - nodes.keys() else set())
-    absent = [one for one in silent if one.node in missed or not is_known]
-    problems += [_why_silent(one, members) for one in absent]
-    level, summary = WARNING if problems else OK, "every group has a working leader"
-    if unserved := [group for group, node in serving.items() if not node]:
-        level, summary = UNAVAILABLE, f"{_named(unserved)} {'have' if len(unserved) > 1 else 'has'} no working leader"
-    elif unwritable:
-        level, summary = UNAVAILABLE, f"{_named(unwritable)} cannot commit writes"
-    peers = [peer for node in nodes.values() if node.pace for peer in node.pace.peers]
-    leaders = [nodes[number] for number in set(serving.values()) - {0}]
-    lags = {node.node: _lag_seconds(leaders, node.node) for node in responding}
-    summary = f"{len(responding)} of {len(responding) + len(absent)} nodes respond; {summary}"
-    return ClusterHealth(level, summary, problems, serving, lags, _bottleneck(nodes, peers))
+    return [f"{_named(some)} {text}" for text, some in findings.items()], unwritable
+
+
+def _placement_warnings(survey: _Survey) -> list[str]:
+    """Judge the zones and machines of the nodes that hold replicas, or that could receive some."""
+    usable = survey.holders | (survey.mattering - survey.draining)
+    placed = [node for node in survey.members if node.node in usable]
+    return [*zone_warnings(placed), *machine_warnings(placed)]
+
+
+def _absent(survey: _Survey) -> list[UnreachableNode]:
+    """Return the silent nodes that are a problem. All are, unless every group's leader has named its members."""
+    if not all(survey.serving.values()) or not all(state.members for state in survey.led.values()):
+        return survey.silent
+    missed = survey.mattering - survey.nodes.keys()
+    if survey.holders - survey.nodes.keys():
+        missed.add(0)  # An address of no known node, such as that of a removed one, could be any silent member's.
+    return [one for one in survey.silent if one.node in missed]
+
+
+def _outage(serving: Mapping[int, int], unwritable: Sequence[int]) -> str:
+    """Name the groups that cannot commit a write, or return an empty string."""
+    unserved = [group for group, node in serving.items() if not node]
+    if unserved:
+        return f"{_named(unserved)} {'have' if len(unserved) > 1 else 'has'} no working leader"
+    return f"{_named(unwritable)} cannot commit writes" if unwritable else ""
+
+
+def _level(outage: str, problems: Sequence[str]) -> str:
+    if outage:
+        return UNAVAILABLE
+    return WARNING if problems else OK
 
 
 def without_strangers(answers: Sequence[Answer], records: Mapping[int, NodeRecord] | None) -> list[Answer]:
