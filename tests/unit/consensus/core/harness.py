@@ -76,14 +76,6 @@ class Disk:
     """The (index, term) pairs of durable entries that were lost to corruption."""
     lost_snapshot: int = 0
 
-    def held_once(self, log_entry: Entry) -> bool:
-        """Return whether the entry was ever durable here, and so may have been acknowledged."""
-        return (
-            self.holds(log_entry)
-            or (log_entry.index, log_entry.term) in self.lost
-            or log_entry.index <= self.lost_snapshot
-        )
-
     def lose_tail(self, count: int) -> None:
         """Lose up to `count` of the last entries above the snapshot, and mark the replica forgetful (W8 durability)."""
         covered = self.snapshot.index if self.snapshot else 0
@@ -134,11 +126,6 @@ class Disk:
         entries = [self.load(log_entry) for log_entry in message.entries]
         loaded = tuple(log_entry for log_entry in entries if log_entry is not None)
         return replace(message, entries=loaded) if len(loaded) == len(entries) else None
-
-    def holds(self, log_entry: Entry) -> bool:
-        if self.snapshot is not None and self.snapshot.index >= log_entry.index:
-            return True
-        return any(stored.index == log_entry.index and stored.term == log_entry.term for stored in self.entries)
 
     def take_snapshot(self, snapshot: SnapshotMeta, *, keep_from: int | None = None) -> None:
         self.snapshot = snapshot
