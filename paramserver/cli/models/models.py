@@ -13,14 +13,14 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from paramserver.cli import codes, flags
 from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, LOOKING, SERVERS, Verb
 from paramserver.cli.codes import CommandError
 from paramserver.cli.connecting import connected, connected_as_operator, told
 from paramserver.cli.flags import Flag
-from paramserver.cli.models import runs, table_usage
+from paramserver.cli.models import runs, streams, table_usage
 from paramserver.cli.text import SENTENCE_MAX, escape, listing, terminal_width
 
 if TYPE_CHECKING:
@@ -146,14 +146,15 @@ def _show(values: flags.Values) -> int:
     with connected_as_operator(values) as client:
         fragments = client.fragments(values["MODEL"])
         run = runs.summary(client, fragments[0]) if _run_version(fragments[0]) else None
-        pushes = _pushes(client, fragments[0])
+        pushes, stream = _pushes(client, fragments[0]), _stream(client, fragments[0])
     used = _table_usage(values, fragments[0])
     if run is not None:
         print(json.dumps(_as_json(fragments[0]) | run) if values["json"] else runs.described(run))
     elif not values["json"]:
-        print("\n\n".join(_described(one, pushes) for one in fragments), *table_usage.lines(used), sep="\n")
+        described = "\n\n".join(_described(one, pushes) for one in fragments)
+        print(described, *table_usage.lines(used), *streams.lines(stream), sep="\n")
     elif len(fragments) == 1:
-        print(json.dumps(_as_json(fragments[0], used) | {"pushes": pushes}))
+        print(json.dumps(_as_json(fragments[0], used) | {"pushes": pushes, "stream": stream}))
     else:
         print(json.dumps({"name": values["MODEL"], "fragments": list(map(_as_json, fragments))}))
     return codes.OK
@@ -172,6 +173,19 @@ def _pushes(client: Client, model: Description) -> int | None:
             return start_pushes(components(reader).handle, PUSHES_TIMEOUT_S).result()
     except ParameterServerError as error:
         say(f"warning: the number of pushes is unknown: {escape(error.cause)}")
+        return None
+
+
+def _stream(client: Client, model: Description) -> dict[str, Any] | None:
+    from paramserver.model.spec import Mode
+    from paramserver.worker.errors import ParameterServerError
+
+    if not model.open or model.spec.mode not in (Mode.FIXED, Mode.SSP, Mode.ASP):
+        return None
+    try:
+        return streams.read(client, model.spec.name)
+    except ParameterServerError as error:
+        say(f"warning: the offsets of a stream are unknown: {escape(error.cause)}")
         return None
 
 

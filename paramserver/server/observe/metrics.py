@@ -24,8 +24,10 @@ from paramserver.server.observe.load import Load
 from paramserver.server.observe.reads import AGES_MS, DURATIONS_S, UNCONFIRMED, ReadCounts, ReadLabels
 from paramserver.server.observe.runs import run_labels
 from paramserver.server.observe.steps import RANKS_MAX, StepFigures
+from paramserver.server.observe.streams import PARTITION_SERIES_MAX, progress_by_model
 from paramserver.server.shard.machine.state import Shard
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.offsets import Progress
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
@@ -188,6 +190,7 @@ class Metrics:
         text = "Steps in which this rank's gradient arrived last."
         yield _counter("rank_last", text, ["model", "rank"], last)
         yield from self._staleness(names)
+        yield from _streams(progress_by_model(self._shards(), names))
 
     def _staleness(self, names: Mapping[int, str]) -> Iterator[Metric]:
         from prometheus_client.core import SummaryMetricFamily
@@ -293,6 +296,19 @@ def _reads(totals: Mapping[ReadLabels, ReadCounts]) -> Iterator[Metric]:
         unconfirmed[labels.model, labels.kind] += count if labels.consistency == UNCONFIRMED else 0
     text = "Reads that returned a state of unknown age, because no replica could confirm that it was current."
     yield _counter("unconfirmed_reads", text, ["model", "kind"], unconfirmed)
+
+
+def _streams(models: Mapping[str, Progress]) -> Iterator[Metric]:
+    offsets, lags = {}, {}
+    partitions = ((name, one) for name, progress in models.items() for one in progress.offsets)
+    for name, partition in islice(partitions, PARTITION_SERIES_MAX):
+        labels = name, str(partition).encode(errors="backslashreplace").decode()  # A file's name need not be Unicode.
+        offsets[labels], lags[labels] = models[name].offsets[partition], models[name].lag(partition)
+    names = ["model", "partition"]
+    yield _gauge("stream_offset", "The offset up to which the model has trained on this partition.", offsets, names)
+    yield _gauge("stream_lag", "How far the partition extended beyond that offset at the last push.", lags, names)
+    skipped = {name: progress.skipped for name, progress in models.items()}
+    yield _counter("stream_skipped_batches", "Batches of the model's stream that were skipped.", ["model"], skipped)
 
 
 def _tables(groups: Iterable[pb.GroupState]) -> Iterator[Metric]:

@@ -15,7 +15,11 @@ from paramserver.server.observe.load import Load
 from paramserver.server.observe.metrics import GAUGES, Metrics
 from paramserver.server.observe.reads import read_labels
 from paramserver.server.observe.steps import StepFigures
+from paramserver.server.shard.machine.rank_values import NO_VALUES, RankValues
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.offsets import Progress
+from paramserver.wire.records import POSITION_BYTES_MAX, POSITION_KEY, Record
+from paramserver.worker import plain_data
 
 
 class Clock:
@@ -28,7 +32,8 @@ class Clock:
 
 def shard(model: int, name: str, version: int = 0, mode: Mode = Mode.FIXED) -> Any:
     create = SimpleNamespace(model=model, spec=SimpleNamespace(name=name, mode=mode))
-    return SimpleNamespace(info=SimpleNamespace(create=create), block_versions=[SimpleNamespace(version=version)])
+    info, blocks = SimpleNamespace(create=create, is_open=True), [SimpleNamespace(version=version)]
+    return SimpleNamespace(info=info, block_versions=blocks, values=NO_VALUES)
 
 
 def metrics(shards: list[Any], load: Load, steps: StepFigures) -> Metrics:
@@ -66,7 +71,11 @@ def full_scrape() -> str:
         return pb.NodeStatus(node=1, state="serving", groups=[state], pace=pb.NodePace(peers=[pb.PeerPace(node=2)]))
 
     steps.applied_late(8, 0, 1)
-    collector = metrics([shard(7, "mine"), asynchronous_shard(8, "async", (1,))], load, steps)
+    streamed = asynchronous_shard(8, "async", (1,))
+    position = plain_data.dumps(Progress(source="clicks", offsets={0: 5}).as_position(), "", POSITION_BYTES_MAX)
+    record = Record(POSITION_KEY, 0, 0, plain_data.dumps((None, position), "", POSITION_BYTES_MAX))
+    streamed.values = RankValues.of((), [record])
+    collector = metrics([shard(7, "mine"), streamed], load, steps)
     collector._status = status
     rounds = (
         RoundRecord(3, 4, (Member(1, 1, 1),), late=(0,)),

@@ -1,0 +1,69 @@
+"""`Model.stream` on a real server: the asyncio client, Kafka, `model show` and the metrics."""
+
+import asyncio
+import json
+import urllib.request
+
+import pytest
+
+import paramserver
+from benchmarks.common.mock_kafka import MockKafka
+from paramserver import aio
+from paramserver.lab.cluster import Cluster, ServerOptions
+from tests.process.small import SMALL
+from tests.process.timeouts import CALM
+from tests.simulation.counted_events import MemorySource, counter, miscounted, push
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    flags = (*SMALL.flags, *CALM, "--groups", "3")
+    with Cluster(1, options=ServerOptions(flags=flags, metrics=True)) as running:
+        yield running
+
+
+def test_the_asyncio_client_counts_a_kafka_topic_across_a_break_and_a_cancellation(cluster):
+    async def train(source):
+        async with aio.connect(cluster.endpoints, timeout=100) as client:
+            model = await counter(client, name="awaited")
+            async for batch in model.stream(source, batch_size=8, max_wait=100):
+                await push(model, list(map(int, batch)))
+                break
+            await push(model, [])  # The loop has ended, so this is an ordinary push.
+            async for batch in model.stream(source, batch_size=8, follow=False):
+                await push(model, list(map(int, batch)))
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(anext(batches := model.stream(source)), 0.2)
+            await push(model, [])
+            assert [batch async for batch in batches] == []
+
+    with MockKafka() as kafka:
+        kafka.create("clicks", 2)
+        kafka.append("clicks", 1, (b"%d" % event for event in range(30)))
+        asyncio.run(train(paramserver.KafkaSource(kafka.brokers, "clicks", config={"log_level": 0})))
+    with paramserver.connect(cluster.endpoints, timeout=100) as client:
+        assert miscounted(client, MemorySource(30), "awaited") == []
+
+
+@pytest.mark.parametrize("mode", ["asp", "bsp"])
+@pytest.mark.rotating(1)
+def test_model_show_and_the_metrics_have_offsets_lag_and_skipped_batches(cluster, mode):
+    """The offsets are those of one rank, which a change has replaced with two."""
+    options = {"name": mode, "mode": getattr(paramserver, mode)()}
+    with paramserver.connect(cluster.endpoints, timeout=100) as client:
+        with counter(client, **options) as model:
+            batches = model.stream(MemorySource(4, 20), batch_size=8)
+            next(batches).skip()
+            push(model, next(batches)).result()
+        counter(client, 0, 2, **options)
+    partitions = [{"partition": 0, "offset": 4, "lag": 0}, {"partition": 1, "offset": 12, "lag": 8}]
+    shown = json.loads(cluster.command("model", "show", mode, "--json", timeout_s=100).stdout)["stream"]
+    assert shown == {"source": "events", "skipped_batches": 1, "partitions": partitions}
+    text = " ".join(cluster.command("model", "show", mode, timeout_s=100).stdout.split())
+    assert "stream events, skipped batches: 1 partition offset lag 0 4 0 1 12 8" in text
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    with opener.open(f"http://{cluster.metrics_addresses[1]}/metrics") as page:
+        metrics = page.read().decode()
+    assert f'paramserver_stream_offset{{model="{mode}",partition="1"}} 12.0' in metrics
+    assert f'paramserver_stream_lag{{model="{mode}",partition="1"}} 8.0' in metrics
+    assert f'paramserver_stream_skipped_batches_total{{model="{mode}"}} 1.0' in metrics
