@@ -25,7 +25,7 @@ from paramserver.cli.jobs.rehearse import HANG_TIMEOUT, SCRIPT_FLAGS, SCRIPT_HEL
 from paramserver.cli.protocol import PROTOCOL, server_flags
 from paramserver.cli.text import SENTENCE_MAX, escape, listing
 from paramserver.common.listing import counted
-from paramserver.lab.chaos import overview
+from paramserver.lab.chaos import overview, reader_impact
 from paramserver.lab.chaos.table import network_lines
 from paramserver.lab.chaos.targets import TARGETS, by_target
 from paramserver.lab.scripts.script import HANG_S, RUN_DIRECTORY
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     from paramserver.lab.hosts import Hosts
 
 
-SUITE_NAMES = ("slice", "quick", "full", "soak")
+SUITE_NAMES = ("slice", "quick", "full", "readers", "soak")
 SEED = Flag("--seed", "random seed for targets, times and durations; the same seed gives the same plan",
             flags.integer(0, 2**31 - 1), 1, "N")  # fmt: skip
 PLAN = Flag("--plan", "a JSON or TOML plan to run instead of a suite (docs/faults.md)", flags.path, None, "FILE")
@@ -56,12 +56,16 @@ SIZES = (
     Flag("--table-mb", "also train a full embedding table of this size", flags.integer(0, 100_000), None, "MB"),
     Flag("--async-workers", "also run this many asynchronous workers on a table, and count their pushes",
          flags.integer(0, 256), None, "N"),
+    Flag("--readers", "also run this many readers of that table with a timeout of 100 ms, and measure them per fault",
+         flags.integer(0, 64), None, "N"),
     Flag("--groups", "number of data groups (default one per server)", flags.integer(1, 256), None, "N"),
     Flag("--disk-mb-per-s", "write rate of each server's disk; further servers get the last rate, and 0 is unlimited",
          lambda text: tuple(map(flags.number(0, 100_000), text.split(","))), None, "RATE,..."),
     Flag("--disk-mb", "capacity of each server's disk", flags.integer(0, 10**7), None, "MB"),
 )  # fmt: skip
-OWN_WORKERS = dict.fromkeys(("kill_worker_for_good", "join_worker"), "it acts on a built-in workload, not on a script")
+OWN_WORKERS = dict.fromkeys(
+    ("kill_worker_for_good", "join_worker", "change_model"), "it acts on a built-in workload, not on a script"
+)
 BY_SIZE = ("bitflip_snapshot", "rate_limit", "lane_cut", "lane_one_way", "lane_trickle")
 KINDS_HELP = "\nkinds of faults:\n" + "".join(
     textwrap.fill(f"  {target}: {', '.join(kinds.split())}", 78, subsequent_indent="    ") + "\n"
@@ -99,6 +103,9 @@ def lines(result: ChaosResult) -> list[str]:
         rows.append((target, "", "", "", ""))
         rows += [_row(kind, [one for one in result.faults if one.kind == kind]) for kind in kinds]
     out += listing(HEAD, rows)
+    if readers := reader_impact.rows(result):
+        out += ["", *listing(reader_impact.HEAD, [tuple(map(escape, cells)) for cells in readers])]
+        out += [part for note in reader_impact.notes(result) for part in textwrap.wrap(escape(note, None), 80)]
     out += [part for line in network_lines(result) for part in textwrap.wrap(escape(line, None), 80)]
     out += [f"not run: {escape(kind)}: {escape(why, SENTENCE_MAX)}" for kind, why in result.skipped.items()]
     return out
@@ -108,7 +115,8 @@ def _row(kind: str, some: list[FaultResult]) -> tuple[str, ...]:
     """Return the table row for one kind of fault. The stall times leave out faults with an inconclusive result."""
     valid = [one for one in some if one.valid]
     stalls = overview.stalls(one.stall_ms for one in valid)
-    if any(one.lost or one.duplicated or one.stale_reads or one.hang or one.bit_identical is False for one in valid):
+    wrong = (one.lost or one.duplicated or one.stale_reads or one.went_back for one in valid)
+    if any(wrong) or any(one.hang or one.bit_identical is False for one in valid):
         found = "FAILED"
     else:
         found = "inconclusive" if len(valid) < len(some) else "passed"
@@ -136,7 +144,7 @@ def _check(values: flags.Values, problems: list[str]) -> None:
     if out is not None:
         problems += paths.not_empty(out, "--out")
     wrong, why = (
-        (SIZES[:3], "does not apply to a script") if values.command else ((*SCRIPT_FLAGS, STRICT), "needs a script")
+        (SIZES[:4], "does not apply to a script") if values.command else ((*SCRIPT_FLAGS, STRICT), "needs a script")
     )
     problems += [f"{flag.name} {why} after --" for flag in wrong if flag.key in values.given]
     if not values.command and find_spec("sklearn") is None:
@@ -175,6 +183,7 @@ def _for_script(plan: FaultPlan, values: flags.Values) -> FaultPlan:
     """Replace the defaults that suit only the built-in workloads."""
     from paramserver.lab.chaos.plan import FaultPlan
 
+    plan = replace(plan, readers=0)
     if not values["plan"] or plan.hang_s == FaultPlan().hang_s:
         plan = replace(plan, hang_s=HANG_S)
     if values["plan"] or values["repetitions"]:
@@ -236,6 +245,8 @@ def _chaos(values: flags.Values, mode: str) -> int:
     if values["json"]:
         keys = ("verdict", "problems", "unchecked", "compared_steps") if values.command else ()
         more = {key: getattr(result, key) for key in keys}
+        if readers := reader_impact.by_kind(result):
+            more |= {"readers": to_json(readers), "went_back": overview.counts(result)["reads that went back"]}
         print(json.dumps(to_json(result.summary) | {"incomplete": result.incomplete} | more), flush=True)
     if out is not None:
         # Write the files last, so that the user still sees the result if the disk is full.
@@ -331,10 +342,12 @@ RUN = Verb(
     "replaces the built-in workloads.",
     f"examples:\n  {SCRIPT_EXAMPLE}\n  paramserver chaos run --suite quick --json\n  paramserver chaos run --kinds "
     "kill_leader,pause_leader --repetitions 10 --seed 7 --out results\n\nExits with 1 after a lost or duplicated "
-    "update, a stale read, differing weights, a hang, a failed script, or an inconclusive fault.\n"
+    "update, a stale read, a read that went back, differing weights, a hang, a failed script, or an inconclusive "
+    "fault.\n"
     + SCRIPT_HELP + KINDS_HELP,
     (
-        Flag("--suite", "a built-in plan: slice (45 s), quick (a few minutes) or full (more than 500 faults)",
+        Flag("--suite", "a built-in plan: slice (45 s), quick (a few minutes), full (more than 500 faults) or "
+             "readers (an online service)",
              flags.choice(*SUITE_NAMES), "quick", "NAME"),
         PLAN, KINDS, REPETITIONS, SEED, PROTOCOL, *SIZES, NETWORK, OUT, KEEP, JSON, HANG_TIMEOUT, *SCRIPT_FLAGS,
         STRICT,

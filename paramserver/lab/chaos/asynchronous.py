@@ -2,12 +2,16 @@
 
 Each rank owns two columns of every row. Its push of step s adds 1 to the first, and s % PERIOD + 1 to the second, so a
 lost push and a duplicated one do not cancel out. The record has a step once every worker has completed it.
+
+At CHANGE_SIGNAL, the workers finish their steps, change the model, and continue.
 """
 
 from __future__ import annotations
 
 import argparse
+import signal
 import threading
+import time
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from pathlib import Path
 
@@ -16,6 +20,7 @@ import numpy as np
 import paramserver
 from paramserver.lab.chaos.counting import Array
 from paramserver.lab.chaos.lines import Lines
+from paramserver.lab.chaos.observed import CHANGE_SIGNAL
 
 TABLE = "counts"
 KEYS = np.arange(24)
@@ -39,9 +44,11 @@ def problem(rows: Array, rank: int, pushes: int) -> str:
     return f"a push of rank {wrong[0]} is missing or counts twice" if len(wrong) else ""
 
 
-def open_model(client: paramserver.Client, name: str, ranks: int, rank: int | None) -> paramserver.Model:
+def open_model(
+    client: paramserver.Client, name: str, ranks: int, rank: int | None, change: paramserver.Change | None = None
+) -> paramserver.Model:
     table = paramserver.table(2 * ranks, paramserver.sgd(1.0), max_rows=1000, init_scale=0.0)
-    return client.model(name, tables={TABLE: table}, mode=paramserver.asp(), ranks=ranks, rank=rank)
+    return client.model(name, tables={TABLE: table}, mode=paramserver.asp(), ranks=ranks, rank=rank, change=change)
 
 
 def step_of(model: paramserver.Model, rank: int) -> str:
@@ -57,9 +64,24 @@ def step_of(model: paramserver.Model, rank: int) -> str:
 
 def train(client: paramserver.Client, name: str, ranks: int, lines: Lines) -> None:
     """Train until a worker raises an exception."""
-    steps, lock, stopped = [0] * ranks, threading.Lock(), threading.Event()
-    # A client claims one rank at a time, and threads that are already training would slow that down.
-    models = [open_model(client, name, ranks, rank) for rank in range(ranks)]
+    stopped, change = threading.Event(), None
+    signal.signal(CHANGE_SIGNAL, lambda *_: stopped.set())
+    while True:
+        # A client claims one rank at a time, and threads that are already training would slow that down.
+        models = [open_model(client, name, ranks, rank, change) for rank in range(ranks)]
+        stopped.clear()
+        if change is not None:
+            lines.write("changed")
+        _train_until(stopped, models, lines)
+        for model in models:
+            model.close()
+        change = paramserver.Change(name=f"change {time.time_ns()}")
+
+
+def _train_until(stopped: threading.Event, models: list[paramserver.Model], lines: Lines) -> None:
+    """Return once the event is set and all workers have finished their steps, or raise a worker's exception."""
+    name, ranks = models[0].name, len(models)
+    steps, lock = [0] * ranks, threading.Lock()
 
     def work(rank: int) -> None:
         model = models[rank]
@@ -74,7 +96,8 @@ def train(client: paramserver.Client, name: str, ranks: int, lines: Lines) -> No
     with ThreadPoolExecutor(ranks) as threads:
         done, _ = wait([threads.submit(work, rank) for rank in range(ranks)], return_when=FIRST_EXCEPTION)
         stopped.set()
-    done.pop().result()
+    for worker in done:
+        worker.result()
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ from typing import Any
 
 from paramserver.common.listing import counted
 from paramserver.lab import stalls
-from paramserver.lab.chaos import figures
+from paramserver.lab.chaos import figures, reader_impact
 from paramserver.lab.chaos.fault_clock import FaultClock
 from paramserver.lab.chaos.kinds import During
 from paramserver.lab.chaos.observed import SCRIPT, SLOW, Digests, Observed
@@ -253,7 +253,8 @@ def _judge(
         until_ms=_ms(one.until_s, conditions),
         invalid=_invalid(
             one, steps, reads=script or len(reads), samples=script or len(samples), margin=conditions.margin
-        ),
+        )
+        or _unread(one, observed),
         error=errors[0] if errors else NO_ERROR,
         hang=one.hang,
         **timing,
@@ -269,6 +270,8 @@ def _judge(
         **checks(observed, since_s, (lost, duplicated, stale), identical=not different),
         leader_changes=one.terms[3] - one.terms[1],
         proxied=conditions.proxied,
+        readers=reader_impact.figures(observed.calls_between(one.start_s, one.until_s)),
+        went_back=observed.went_back(since_s, one.until_s),
         notes=(*one.notes, *([one.problem] if one.problem else []), *different[:3]),
     )
 
@@ -326,6 +329,15 @@ def _invalid(one: InjectedFault, steps: Around, *, reads: int, samples: int, mar
     if not samples:
         reasons.append("the weights of the digits model were not checked")
     return "; ".join(reasons)
+
+
+def _unread(one: InjectedFault, observed: Observed) -> str:
+    """Readers that never recover cannot go back, so their silence must not pass."""
+    if one.hang or one.problem:
+        return ""
+    recovered = {some.consistency for some in observed.calls_between(one.healed_s, one.until_s) if some.succeeded}
+    missing = sorted({some.consistency for some in observed.reader_calls} - recovered)
+    return f"no {' or '.join(missing)} read of the readers succeeded after it" if missing else ""
 
 
 def _slowest(observed: Observed, start_s: float, end_s: float) -> int:
@@ -408,6 +420,7 @@ def problems(
             (one.lost, f"{one.lost} acknowledged updates are lost"),
             (one.duplicated, f"{one.duplicated} updates were applied twice"),
             (one.stale_reads, f"{one.stale_reads} linearizable reads were stale"),
+            (one.went_back, f"{counted(one.went_back or 0, 'read')} went back in time"),
             (one.bit_identical is False, "weights differ from the run without faults"),
         ):
             if wrong:

@@ -1,8 +1,8 @@
 """Runs the workloads of a chaos stage, and collects what they record.
 
 There are three workloads: training on handwritten digits, the counting model (see `counting`), and a process that
-checks linearizable reads (see `reader`). A plan can add a large model (see `large`) and asynchronous workers
-(see `asynchronous`). All observations come from the records that these processes write.
+checks linearizable reads (see `reader`). A plan can add a large model (see `large`), asynchronous workers
+(see `asynchronous`) and `readers`. All observations come from the records that these processes write.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from paramserver.lab.chaos.observed import (
     ErrorSeen,
     Observed,
     Read,
+    ReaderCalls,
     Refusal,
     Worker,
 )
@@ -36,6 +37,7 @@ from paramserver.processes.patience import Patience
 DIGITS = "digits"
 COUNTING = counting.MODEL
 READS = "reads"
+READERS = "readers"
 STEPS_FOR_EVER = 10**9
 DIGESTS_MS = 400.0
 POLL_S = 0.02
@@ -62,6 +64,8 @@ class Load:
     reader: Child | None = None
     seen: Observed = field(default_factory=Observed)
     _reads: LineTail | None = None
+    _readers: Child | None = None
+    _reader_calls: LineTail | None = None
 
     # --- processes
 
@@ -73,7 +77,7 @@ class Load:
             self._add(COUNTING, rank, self._start_counting(rank), self._counted(rank))
         if self.plan.large:
             self._add(LARGE, 0, self._start_large(0), self._record_of(LARGE))
-        if self.plan.async_workers:
+        if self.plan.asynchronous_ranks:
             self._add(ASYNCHRONOUS, 0, self._start_asynchronous(0), self._record_of(ASYNCHRONOUS))
         self.tell_nodes()
         self.reader = self.cluster.start_child(
@@ -87,6 +91,8 @@ class Load:
             ONE_THREAD,
         )  # fmt: skip
         self._reads = LineTail(self._reader_record)
+        if self.plan.readers:
+            self._readers, self._reader_calls = self._start_readers(), LineTail(self._record_of(READERS))
 
     def restart(self, load: str, rank: int) -> None:
         """Restart a killed worker with its previous session and record files, and the current server addresses."""
@@ -103,8 +109,8 @@ class Load:
     def stop(self) -> None:
         for one in self.ranks:
             one.process.kill()
-        if self.reader is not None:
-            self.reader.kill()
+        for reader in filter(None, (self.reader, self._readers)):
+            reader.kill()
         self.poll_records()
 
     def tell_nodes(self) -> None:
@@ -132,9 +138,15 @@ class Load:
         return self.cluster.start_child(f"{LARGE} {rank}", [*_module("large"), *map(str, arguments)], ONE_THREAD)
 
     def _start_asynchronous(self, rank: int) -> Child:
-        arguments = self.cluster.endpoints, ASYNCHRONOUS, self._record_of(ASYNCHRONOUS), self.plan.async_workers
+        arguments = self.cluster.endpoints, ASYNCHRONOUS, self._record_of(ASYNCHRONOUS), self.plan.asynchronous_ranks
         command = [*_module("asynchronous"), *map(str, arguments)]
         return self.cluster.start_child(f"{ASYNCHRONOUS} {rank}", command, ONE_THREAD)
+
+    def _start_readers(self) -> Child:
+        line = [*_module("readers"), "--servers", self.cluster.endpoints, "--readers", str(self.plan.readers)]
+        line += ["--record", str(self._record_of(READERS)), "--pushed", str(self._record_of(ASYNCHRONOUS))]
+        line += ["--timeout-ms", str(self.plan.readers_timeout_ms), "--pace-ms", str(self.plan.readers_pace_ms)]
+        return self.cluster.start_child(READERS, line, ONE_THREAD)
 
     def _record_of(self, load: str) -> Path:
         return self.cluster.folder / f"{load}-0.record"
@@ -168,6 +180,8 @@ class Load:
                         one.seen.pushed = max(one.seen.pushed, line["step"] + 1)
                     case "differs":
                         self.seen.differences.append((line["time"], line["what"]))
+                    case "changed":
+                        self.seen.changed_s = line["time"]
                     case "error":
                         one.seen.errors.append(ErrorSeen(line["time"], line["name"], line["cause"]))
         for line in self._reads.read() if self._reads is not None else ():
@@ -180,6 +194,12 @@ class Load:
                     self.seen.refusals.append(Refusal(line["begun"], line["time"], line["node"], line["name"]))
                 case "digests":
                     self.seen.digests.append(Digests(line["time"], tuple(line["versions"]), tuple(line["digests"])))
+        for line in self._reader_calls.read() if self._reader_calls is not None else ():
+            failed = tuple((reader, error) for reader, error in line["failed"])
+            worst = line["latency_ms"], line["staleness_ms"]
+            self.seen.reader_calls.append(
+                ReaderCalls(line["time"], line["consistency"], line["calls"], failed, *worst, line["went_back"])
+            )
         return self.seen
 
     def await_steps(self, count: int, since_s: float, timeout_s: float, *, large: int = 1) -> bool:
@@ -202,6 +222,10 @@ class Load:
             timeout_s,
         )
 
+    def await_readers(self, timeout_s: float) -> bool:
+        """Wait like `await_steps` until the plan's readers, if there are any, have begun to read."""
+        return not self.plan.readers or self._await(lambda: bool(self.seen.reader_calls), timeout_s)
+
     def _await(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         patience = Patience(timeout_s + self.plan.extra_s)
         while True:
@@ -221,8 +245,9 @@ class Load:
                     f"{one.load} rank {one.rank} exited with {one.process.code}",
                     f"last lines of {one.process.log}:\n{one.process.last_words()}",
                 )
-        if self.reader is not None and not self.reader.running and self.reader.code != -9:
-            raise ProcessError(f"the reader exited with {self.reader.code}", self.reader.last_words())
+        for reader in filter(None, (self.reader, self._readers)):
+            if not reader.running and reader.code != -9:
+                raise ProcessError(f"the reader exited with {reader.code}", reader.last_words())
 
 
 def _module(name: str) -> list[str]:

@@ -181,6 +181,8 @@ class _Nemesis:
                     f"no step within {FIRST_STEPS_S + self._plan.extra_s:g} s of the start",
                     f"logs are in {self._cluster.folder}",
                 )
+            if not self._load.await_readers(FIRST_STEPS_S):
+                raise ProcessError("the readers did not start", f"logs are in {self._cluster.folder}")
             self._scene().await_whole(SETTLE_S)
             self._mark()
             time.sleep(self._plan.baseline_s)

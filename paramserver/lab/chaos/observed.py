@@ -5,6 +5,7 @@ Times are seconds of CLOCK_MONOTONIC.
 
 from __future__ import annotations
 
+import signal
 from bisect import bisect_left, insort
 from dataclasses import dataclass, field
 
@@ -12,6 +13,8 @@ LARGE = "large"
 ASYNCHRONOUS = "asynchronous"
 SLOW = (LARGE, ASYNCHRONOUS)
 """The workloads whose steps can take seconds. A fault waits for fewer of their steps."""
+CHANGE_SIGNAL = signal.SIGUSR1
+"""Makes the asynchronous workload change its model."""
 SCRIPT = "script"
 """A user's script, which replaces all other workloads."""
 
@@ -44,6 +47,26 @@ class Read:
     @property
     def stale(self) -> bool:
         return self.behind > 0 or self.missing > 0
+
+
+@dataclass(frozen=True, slots=True)
+class ReaderCalls:
+    """The calls of all readers with one consistency that ended shortly before `time_s` (see `readers`).
+
+    `failed` has the reader's number and the exception's name for each failed call. The times are the worst values.
+    """
+
+    time_s: float
+    consistency: str
+    calls: int
+    failed: tuple[tuple[int, str], ...]
+    latency_ms: float
+    staleness_ms: float
+    went_back: int
+
+    @property
+    def succeeded(self) -> int:
+        return self.calls - len(self.failed)
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +145,16 @@ class Observed:
     """Later weights were not compared, or follow from weights that already differed."""
     pauses: list[tuple[float, float]] = field(default_factory=list)
     """The periods in which a worker of a script ran its own code."""
+    reader_calls: list[ReaderCalls] = field(default_factory=list)
+    changed_s: float = float("-inf")
+    """When the asynchronous workload last changed its model."""
+
+    def calls_between(self, start_s: float, end_s: float = float("inf")) -> list[ReaderCalls]:
+        return [one for one in self.reader_calls if start_s <= one.time_s < end_s]
+
+    def went_back(self, start_s: float, end_s: float = float("inf")) -> int | None:
+        """Return the number of reads that went back in this period, or None if the stage has no readers."""
+        return sum(one.went_back for one in self.calls_between(start_s, end_s)) if self.reader_calls else None
 
     def worker(self, load: str, rank: int) -> Worker:
         """Return the observations of a rank, and create them if they do not exist."""

@@ -78,6 +78,8 @@ def counts(result: ChaosResult) -> dict[str, int]:
     own = result.summary
     found = {"updates lost": own.lost, "updates applied twice": own.duplicated, "stale reads": own.stale_reads}
     found["faults that changed the weights"] = own.not_identical
+    both: list[FaultResult | Stage] = [*result.faults, *result.stages]
+    found["reads that went back"] = total([None, *(one.went_back for one in both)])
     return {label: count for label, count in found.items() if count is not None}
 
 

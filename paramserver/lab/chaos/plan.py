@@ -31,6 +31,7 @@ class FaultPlan:
         model_mb: The size of the dense weights of an additional model, which trains without a pause (see `large`).
         table_mb: The size of that model's embedding table.
         async_workers: The number of asynchronous workers on an additional table (see `asynchronous`).
+        readers: The number of readers of that table, whose calls time out after `readers_timeout_ms` (see `readers`).
         groups: The number of data groups, or 0 for the servers' default.
         disk_mb_per_s: The write rate of each server's disk, or 0 for no limit. Further servers get the last rate.
         disk_mb: The capacity of each server's disk, or 0 for no limit.
@@ -57,6 +58,9 @@ class FaultPlan:
     model_mb: int = 0
     table_mb: int = 0
     async_workers: int = 0
+    readers: int = 0
+    readers_timeout_ms: float = 100.0
+    readers_pace_ms: float = 20.0
     groups: int = 0
     disk_mb_per_s: tuple[float, ...] = ()
     disk_mb: int = 0
@@ -65,6 +69,12 @@ class FaultPlan:
     @property
     def large(self) -> bool:
         return bool(self.model_mb or self.table_mb)
+
+    @property
+    def asynchronous_ranks(self) -> int:
+        """`async_workers`, but at least one if readers or a change need their table."""
+        needs_table = self.readers or any(one.kind == "change_model" for one in self.faults)
+        return self.async_workers or (1 if needs_table else 0)
 
     @property
     def limits_disks(self) -> bool:

@@ -34,6 +34,36 @@ class Around:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ReaderFigures:
+    """What the readers with one consistency experienced during some period."""
+
+    consistency: str
+    calls: int
+    errors: Mapping[str, int]
+    """The number of failed calls, by the name of their exception."""
+    failed_per_reader: int
+    """The most failed calls of one reader."""
+    latency_ms: float
+    """The duration of the longest call, whether or not it failed."""
+    staleness_ms: float
+    """The longest time for which a step that a lookup lacked had been acknowledged when the lookup began."""
+
+    @property
+    def failed(self) -> int:
+        return sum(self.errors.values())
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ReaderPoint:
+    """The readers' calls that ended in one interval of the timeline. The times are the worst values."""
+
+    at_ms: int
+    failed: int
+    latency_ms: float
+    staleness_ms: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class FaultResult:
     """The result of one injected fault.
 
@@ -90,6 +120,9 @@ class FaultResult:
     """The time from `end_ms` until all replicas had caught up."""
     stalled_until_ms: float | None = None
     """The end of the longest stall. A restarted worker may need longer than the replicas."""
+    readers: tuple[ReaderFigures, ...] = ()
+    went_back: int | None = None
+    """The number of reads that returned an older state than the same handle had before, or None without readers."""
 
     @property
     def valid(self) -> bool:
@@ -135,6 +168,7 @@ class Timeline:
     reads_ms: tuple[int, ...]
     """The completion times of successful linearizable reads through the public client."""
     marks: tuple[Mark, ...]
+    readers: tuple[ReaderPoint, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -165,6 +199,10 @@ class Stage:
     elections: int | None = None
     lag_ms: float | None = None
     """`elections` and `lag_ms` cover only the periods without a fault."""
+    readers: tuple[ReaderFigures, ...] = ()
+    """What the readers experienced before the first fault."""
+    went_back: int | None = None
+    """The number of reads that went back after the last fault."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

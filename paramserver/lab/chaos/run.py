@@ -18,10 +18,10 @@ from pathlib import Path
 
 from paramserver.common.listing import counted
 from paramserver.lab import machine
-from paramserver.lab.chaos import counting, impact, reference, script_length, script_verdict
+from paramserver.lab.chaos import counting, impact, reader_impact, reference, script_length, script_verdict
 from paramserver.lab.chaos.growth import unwatched
 from paramserver.lab.chaos.impact import Conditions, InjectedFault
-from paramserver.lab.chaos.load import COUNTING, DIGITS, READS
+from paramserver.lab.chaos.load import COUNTING, DIGITS, READERS, READS
 from paramserver.lab.chaos.nemesis import StageRun, flags_of, run_stage
 from paramserver.lab.chaos.observed import ASYNCHRONOUS, LARGE, SCRIPT, Observed
 from paramserver.lab.chaos.plan import FaultPlan
@@ -239,7 +239,10 @@ def _judge(run: StageRun, plan: FaultPlan, seed: int, origin_s: float) -> tuple[
     final += [f"{lost} acknowledged updates are lost"] if lost else []
     final += [f"{duplicated} updates were applied twice"] if duplicated else []
     final += [f"{stale} linearizable reads were stale"] if stale else []
+    went_back = run.seen.went_back(last_s)
+    final += [f"{counted(went_back, 'read')} went back in time"] if went_back else []
     final += different[: impact.PROBLEMS_SHOWN_MAX]
+    first = run.injected[0] if run.injected else None
     stage = Stage(
         name=run.plan.name,
         nodes=run.nodes,
@@ -254,6 +257,8 @@ def _judge(run: StageRun, plan: FaultPlan, seed: int, origin_s: float) -> tuple[
         checked=run.checked,
         elections=run.elections,
         lag_ms=run.lag_ms,
+        readers=reader_impact.figures(run.seen.calls_between(first.before_s, first.start_s) if first else ()),
+        went_back=went_back,
     )
     return faults, stage
 
@@ -262,7 +267,12 @@ def _loads(
     plan: FaultPlan, server_flags: Sequence[str], script: Script | None, *, slowed: bool
 ) -> dict[str, dict[str, object]]:
     large = {"model_mb": plan.model_mb, "table_mb": plan.table_mb, "checked": "all weights and updated rows, per step"}
-    asynchronous = {"ranks": plan.async_workers, "mode": "ASP", "checked": "each push of each rank, in every lookup"}
+    asynchronous = {
+        "ranks": plan.asynchronous_ranks,
+        "mode": "ASP",
+        "checked": "each push of each rank, in every lookup",
+    }
+    readers = {"readers": plan.readers, "timeout_ms": plan.readers_timeout_ms, "pace_ms": plan.readers_pace_ms}
     built_in: dict[str, dict[str, object]] = {
         DIGITS: {
             "ranks": plan.digits_ranks, "mode": "BSP", "model": "64-128-64-10 perceptron on handwritten digits, adam",
@@ -277,7 +287,8 @@ def _loads(
             "checked": "linearizable reads against what was acknowledged or read before each began",
         },
         **({LARGE: large} if plan.large else {}),
-        **({ASYNCHRONOUS: asynchronous} if plan.async_workers else {}),
+        **({ASYNCHRONOUS: asynchronous} if plan.asynchronous_ranks else {}),
+        **({READERS: {**readers, "checked": "no lookup or pull goes back"}} if plan.readers else {}),
     }  # fmt: skip
     own: dict[str, dict[str, object]] = {}
     if script:
@@ -311,6 +322,7 @@ def _timeline(runs: Sequence[StageRun], faults: Sequence[FaultResult], origin_s:
             Mark(stage=one.stage, kind=one.kind, target=one.target, start_ms=one.start_ms, end_ms=one.end_ms)
             for one in faults
         ),
+        readers=reader_impact.points((one for run in runs for one in run.seen.reader_calls), origin_s),
     )
 
 
@@ -323,4 +335,6 @@ def line_of(one: InjectedFault, run: StageRun, number: int, total: int) -> str:
         came = "HANG"
     else:
         came = f"training stalled for {stall:.0f} ms" if stall is not None else "no step completed since"
+    if calls := run.seen.calls_between(one.start_s, one.until_s):
+        came += f"; {sum(len(some.failed) for some in calls)} of {sum(some.calls for some in calls)} reads failed"
     return f"{number}{f'/{total}' if total else ''} {impact.named(one.kind, one.target)}: {came}"

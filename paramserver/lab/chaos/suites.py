@@ -3,6 +3,7 @@
 - `slice` injects four faults in about 45 s. The test suite runs it, even on a busy machine.
 - `quick` injects each brief kind of fault once, and takes a few minutes on two cores.
 - `full` injects each kind many times, for more than 500 faults in total.
+- `readers` takes sixteen readers and four asynchronous workers through the events of an online service.
 - `soak` injects all kinds into one cluster, for a duration that the user chooses.
 """
 
@@ -52,6 +53,8 @@ EVERY_KIND = (
 )
 LASTING = ("filled_volume", "far_slower_disk", "disturbed_slow_disk", "cpu_quota")
 """Each of these kinds takes two minutes, so they run only if `--kinds` or a plan names them."""
+OF_READERS = ("change_model",)
+"""This kind adds the asynchronous workload, so only the suite `readers` includes it."""
 KILL_LEADERS = 50
 REPETITIONS = 17
 SLICE = ("kill_leader", "kill_worker", "pause_leader", "transfer_storm")
@@ -79,6 +82,20 @@ SUITES: Mapping[str, FaultPlan] = {
         baseline_s=5.0,
         faults=tuple(
             Entry(kind=kind, repetitions=KILL_LEADERS if kind == "kill_leader" else REPETITIONS) for kind in EVERY_KIND
+        ),
+    ),
+    "readers": FaultPlan(
+        name="readers",
+        margin=4,
+        rest_s=(1.5, 2.0),
+        digits_pace_ms=100.0,
+        async_workers=4,
+        readers=16,
+        faults=(
+            *(Entry(kind=kind) for kind in ("kill_leader", "pause_leader", "partition_leader")),
+            *(Entry(kind=kind) for kind in ("rolling_restart", "kill_all", *OF_READERS)),
+            # A new server receives a replica of each data group, and is then drained.
+            Entry(kind="membership_churn", ranges={"moves": (3.0, 3.0), "kills": (0.0, 0.0)}),
         ),
     ),
     "soak": FaultPlan(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from paramserver.lab.chaos import overview
+from paramserver.lab.chaos import overview, reader_impact
 from paramserver.lab.chaos.figures import distribution
 from paramserver.lab.chaos.result import ChaosResult, FaultResult
 from paramserver.lab.chaos.targets import by_target
@@ -50,6 +50,9 @@ def markdown(result: ChaosResult) -> str:
         for kind, why in result.skipped.items()
     ]
     lines += [part for line in network_lines(result) for part in ("", text(line))]
+    if readers := reader_impact.rows(result):
+        lines += ["", "## Readers", "", _row(reader_impact.HEAD), _row(["---"] * len(reader_impact.HEAD))]
+        lines += [*(_row([*map(text, cells)]) for cells in readers), "", *map(text, reader_impact.notes(result))]
     if result.problems:
         lines += ["", "## What failed", "", *(f"- {text(problem)}" for problem in result.problems)]
         lines += [f"- logs and data: {code(result.kept)}"] * bool(result.kept)

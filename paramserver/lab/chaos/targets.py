@@ -12,7 +12,7 @@ TARGETS = {
     "Links between servers": "partition_leader partition_one_way partition_bridge clog_links black_hole loss delay "
     "duplicate rate_limit",
     "Workers' data connections": "lane_cut lane_one_way lane_trickle",
-    "Operations": "transfer_storm membership_churn replace_node rolling_restart",
+    "Operations": "transfer_storm membership_churn replace_node rolling_restart change_model",
     "Workers": "kill_worker pause_worker overload kill_worker_for_good join_worker",
 }
 

@@ -12,7 +12,7 @@ from paramserver.lab.chaos.faults import all_kinds
 from paramserver.lab.chaos.plan import Entry, FaultPlan
 from paramserver.lab.chaos.plan_file import LIMITS, PlanError, load, narrowed, parse
 from paramserver.lab.chaos.schedule import drawn, skipped
-from paramserver.lab.chaos.suites import EVERY_KIND, LASTING, SUITES
+from paramserver.lab.chaos.suites import EVERY_KIND, LASTING, OF_READERS, SUITES
 from paramserver.processes.errors import ProcessError
 
 TOML = """
@@ -30,7 +30,7 @@ kind = "pause_worker"
 
 def test_suites_list_every_fault_kind_in_a_fixed_order() -> None:
     """The order determines which schedule a seed produces, so changing it would break replays."""
-    assert sorted(all_kinds()) == sorted((*EVERY_KIND, *LASTING))
+    assert sorted(all_kinds()) == sorted((*EVERY_KIND, *LASTING, *OF_READERS))
     for name in ("quick", "full", "soak"):
         assert tuple(entry.kind for entry in SUITES[name].faults) == EVERY_KIND
 

@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 
 from paramserver.lab.chaos.faults import (
+    changes,
     elastic,
     lasting,
     members,
@@ -15,7 +16,7 @@ from paramserver.lab.chaos.faults import (
 )
 from paramserver.lab.chaos.kinds import Kind, registered
 
-MODULES = (processes, elastic, members, network, pressure, storage, seams, worker_lanes, lasting)
+MODULES = (processes, elastic, members, network, pressure, storage, seams, worker_lanes, lasting, changes)
 
 
 def all_kinds() -> Mapping[str, Kind]:

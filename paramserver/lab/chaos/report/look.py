@@ -15,6 +15,7 @@ def outcome(fault: FaultResult) -> str:
         (fault.lost, "updates lost"),
         (fault.duplicated, "updates applied twice"),
         (fault.stale_reads, "stale reads"),
+        (fault.went_back, "reads went back"),
         (fault.bit_identical is False, "weights differ"),
     )
     found = ", ".join(said for was, said in wrong if was)

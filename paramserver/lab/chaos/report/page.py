@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from statistics import median
 from typing import Any
 
-from paramserver.lab.chaos import overview
+from paramserver.lab.chaos import overview, reader_impact
 from paramserver.lab.chaos.report.look import colour_of
 from paramserver.lab.chaos.result import ChaosResult, FaultResult, Stage
 from paramserver.lab.chaos.targets import by_target
@@ -80,6 +80,7 @@ def page(result: ChaosResult, pictures: Sequence[Picture]) -> str:
         table((), overview.replication(result).items(), "facts"),
         "<h2>By kind of fault</h2>",
         by_kind(result),
+        *readers(result),
         *(picture(one) for one in pictures),
         *([] if pictures else [f"<p class=note>{html(NO_PICTURES)}</p>"]),
         "<h2>Every fault</h2>",
@@ -170,6 +171,13 @@ def by_kind(result: ChaosResult) -> str:
     shown = [at for at in range(len(KIND_HEAD)) if any(row[at] != DASH for row in rows if len(row) > 1)]
     rows = [[row[at] for at in shown] if len(row) > 1 else row for row in rows]
     return table([KIND_HEAD[at] for at in shown], rows, "numbers") + f"<p class=note>{html(' '.join(notes))}</p>"
+
+
+def readers(result: ChaosResult) -> list[str]:
+    if not (rows := reader_impact.rows(result)):
+        return []
+    notes = html(" ".join(reader_impact.notes(result)))
+    return ["<h2>Readers</h2>", table(reader_impact.HEAD, rows, "numbers"), f"<p class=note>{notes}</p>"]
 
 
 def kind_row(kind: str, all_of: Sequence[FaultResult]) -> list[object]:

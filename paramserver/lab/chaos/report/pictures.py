@@ -17,6 +17,7 @@ from typing import Any
 import matplotlib as mpl
 from matplotlib.figure import Figure
 
+from paramserver.lab.chaos.reader_impact import POINT_MS
 from paramserver.lab.chaos.report.look import COLOURS, FINE, INVALID, colour_of, outcome
 from paramserver.lab.chaos.report.page import Picture
 from paramserver.lab.chaos.result import ChaosResult, FaultResult, WorkerTimeline
@@ -48,6 +49,8 @@ SETTINGS: Any = {
 def drawn(result: ChaosResult) -> tuple[Picture, ...]:
     with mpl.rc_context(SETTINGS):
         found = [timeline(result)] if result.timeline.workers else []
+        if result.timeline.readers:
+            found.append(readers(result))
         if any(one.stall_ms is not None for one in result.faults):
             found.append(stalls(result))
     return tuple(found)
@@ -133,7 +136,9 @@ def throughput(workers: Iterable[WorkerTimeline], bin_ms: int) -> dict[str, list
     return {load: [(at * bin_ms / 1000, rate) for at, rate in sorted(bins.items())] for load, bins in found.items()}
 
 
-def _faults(axes: Any, faults: Sequence[tuple[int, FaultResult]], low: float, high: float) -> None:
+def _faults(
+    axes: Any, faults: Sequence[tuple[int, FaultResult]], low: float, high: float, *, labelled: bool = True
+) -> None:
     inside = [(at, one) for at, one in faults if one.start_ms / 1000 < high and recovered_ms(one) / 1000 >= low]
     begun = [(at, one) for at, one in inside if low <= one.start_ms / 1000 < high]
     for at, one in inside:
@@ -142,7 +147,7 @@ def _faults(axes: Any, faults: Sequence[tuple[int, FaultResult]], low: float, hi
         axes.axvspan(one.end_ms / 1000, recovered_ms(one) / 1000, color=colour, alpha=0.13, lw=0)
         if (at, one) in begun:
             axes.axvline(one.start_ms / 1000, color=colour, lw=0.8)
-    for turn, (at, one) in enumerate(begun):
+    for turn, (at, one) in enumerate(begun if labelled else ()):
         name = f"{at} {escape(one.kind)}" if len(begun) <= NAMED_MAX else str(at)
         # Alternate the labels between two heights, so that neighbours do not overlap.
         height = 1.01 if turn % 2 == 0 or len(begun) <= 4 else 1.11
@@ -150,6 +155,34 @@ def _faults(axes: Any, faults: Sequence[tuple[int, FaultResult]], low: float, hi
             one.start_ms / 1000, height, name, transform=axes.get_xaxis_transform(), fontsize=7, color=colour_of(one),
             ha="left", va="bottom", clip_on=False,
         )  # fmt: skip
+
+
+# --- readers
+
+
+def readers(result: ChaosResult) -> Picture:
+    points, (begin_s, end_s) = result.timeline.readers, span_s(result)
+    times = [one.at_ms / 1000 for one in points]
+    figure = Figure(figsize=(WIDTH, 5.2), layout="constrained")
+    failed, latency, staleness = figure.subplots(3, 1, sharex=True)
+    failures = [one for one in points if one.failed]
+    failed.vlines([one.at_ms / 1000 for one in failures], 0, [one.failed for one in failures], COLOURS["failed"])
+    failed.set(ylabel="failed calls", ylim=(0, 1.1 * max(1, *(one.failed for one in points))))
+    failed.yaxis.get_major_locator().set_params(integer=True)
+    latency.plot(times, [one.latency_ms for one in points], ".", color=LOAD_COLOURS[0], ms=3)
+    latency.set(ylabel="latency, ms", ylim=(0, None))
+    if timeout_ms := result.loads.get("readers", {}).get("timeout_ms"):
+        latency.axhline(timeout_ms, color=READS_COLOUR, lw=0.8, ls="--")
+    staleness.plot(times, [one.staleness_ms for one in points], ".", color=LOAD_COLOURS[1], ms=3, clip_on=False)
+    staleness.set(ylabel="staleness, ms", ylim=(0, None), xlim=(begin_s, end_s), xlabel="seconds since the run began")
+    for axes in failed, latency, staleness:
+        _faults(axes, list(enumerate(result.faults, start=1)), begin_s, end_s, labelled=axes is failed)
+        axes.grid(axis="y", alpha=0.25, lw=0.5)
+    says = (
+        f"The failed calls of all readers, and their worst latency and staleness, per {POINT_MS} ms. The dashed line "
+        "is their timeout. Staleness is the time for which a step that a lookup lacked had been acknowledged."
+    )
+    return Picture("Readers over time", says, svg(figure))
 
 
 # --- stalls
