@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import json
 import sys
@@ -54,3 +55,10 @@ def post_predict(port: int, body: str, connection: http.client.HTTPConnection | 
     finally:
         if connection is None:
             to.close()
+
+
+def get_text(port: int, path: str) -> tuple[int, str]:
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+        connection.request("GET", path)
+        response = connection.getresponse()
+        return response.status, response.read().decode()
