@@ -75,7 +75,7 @@ def train(client: paramserver.Client, name: str, ranks: int, lines: Lines) -> No
         _train_until(stopped, models, lines)
         for model in models:
             model.close()
-        change = paramserver.Change(name=f"change {time.time_ns()}")
+        change = paramserver.Change(name=f"change {time.monotonic_ns()}")
 
 
 def _train_until(stopped: threading.Event, models: list[paramserver.Model], lines: Lines) -> None:
