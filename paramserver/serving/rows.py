@@ -16,6 +16,8 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+import numpy as np
+
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.errors import (
     DeadlineExceeded,
@@ -42,12 +44,12 @@ class RowAccess:
         self.outage = ""
         """Why rows cannot be read now, or an empty string."""
         self._patience_s = min(PATIENCE_S, timeout_s)
+        self._consistency = None if allow_stale else LINEARIZABLE
         self._clock = clock
         self._model: Model | None = None
         self._confirmed_s = -math.inf
         self._served_s = -math.inf
         """When the latest check began that the servers have responded to."""
-        self._logged = False
 
     def use(self, model: Model | None, *, confirmed: bool) -> None:
         """From now on, check the model of a version that has just arrived. Pass None if it caches no rows."""
@@ -62,16 +64,16 @@ class RowAccess:
 
     def read(self, model: Model, table: str, keys: Any) -> Any:
         """Return the rows of the keys. Raises Unavailable during an outage, and RowsGone."""
-        if self.outage:
-            raise Unavailable(self.outage)
-        consistency, began_s = None if self.allow_stale else LINEARIZABLE, self._clock()
+        if outage := self.outage:
+            raise Unavailable(outage)
+        consistency, began_s = self._consistency, self._clock()
         try:
             try:
                 return model.tables.lookup({table: keys}, consistency=consistency, timeout=self._patience_s)[table]
             except DeadlineExceeded as error:
                 if self._served_s <= began_s:
-                    self.outage = self._described(error)
-                    raise Unavailable(self.outage) from None
+                    self._set_outage(outage := self._described(error))
+                    raise Unavailable(outage) from None
             # The servers have responded to a check meanwhile, so this lookup is only large or slow.
             return model.tables.lookup({table: keys}, consistency=consistency)[table]
         except (FailedPrecondition, NotFound) as error:
@@ -85,40 +87,27 @@ class RowAccess:
         """Ask for a confirmation of all parts of the tables, and begin or end an outage."""
         if (model := self._model) is None:
             return
-        began_s = self._clock()
+        began_s, no_keys = self._clock(), {next(iter(model.tables)): np.empty(0, np.int64)}
         try:
-            if self._confirm(model):
-                self._confirmed_s = began_s
+            found = model.tables.lookup(no_keys, consistency=self._consistency, timeout=self._patience_s)
         except (DeadlineExceeded, Unavailable) as error:
-            self.outage = self._described(error)
+            self._set_outage(self._described(error))
         except ParameterServerError:
-            self.outage = ""  # This is no outage. A request fails with the real cause, such as a deleted model.
+            self._set_outage("")  # This is no outage. A request fails with the real cause, such as a deleted model.
         else:
-            self.outage, self._served_s = "", began_s
+            self._served_s = began_s
+            if found.confirmed:
+                self._confirmed_s = began_s
+            self._set_outage("")
 
-    def _confirm(self, model: Model) -> bool:
-        """Return False if only stale rows are available and allowed. Otherwise, raise the error of the lookup."""
-        try:
-            _look_up_nothing(model, consistency=LINEARIZABLE, timeout=self._patience_s)
-        except (DeadlineExceeded, Unavailable) as error:
-            if not self._logged:
-                outcome = "the served rows may be stale" if self.allow_stale else "requests that need rows fail"
-                log.warning("no majority confirms the rows of %r, so %s: %s", model.name, outcome, error)
-            self._logged = True
-            if not self.allow_stale:
-                raise
-            _look_up_nothing(model, min_version=0, timeout=self._patience_s)
-            return False
-        if self._logged:
-            log.info("the rows of %r are confirmed again", model.name)
-        self._logged = False
-        return True
+    def _set_outage(self, outage: str) -> None:
+        if outage and not self.outage:
+            log.warning("requests that need rows fail: %s", outage)
+        elif self.outage and not outage:
+            log.info("the outage of the rows has ended")
+        self.outage = outage
 
     def _described(self, error: ParameterServerError) -> str:
         if self.allow_stale:
             return f"no replica has rows as new as those that were already served: {error.cause}"
         return f"no majority confirms the rows, and --allow-stale is not set: {error.cause}"
-
-
-def _look_up_nothing(model: Model, **options: Any) -> None:
-    model.tables.lookup({next(iter(model.tables)): []}, **options)

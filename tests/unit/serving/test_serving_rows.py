@@ -15,6 +15,7 @@ from paramserver.errors import DeadlineExceeded, FailedPrecondition, Unavailable
 from paramserver.serving import replica
 from paramserver.serving.follower import VersionFollower
 from paramserver.serving.rows import RowAccess
+from paramserver.worker.api.model.lookup import TableRows
 from paramserver.worker.publish.table_following import RowsGone
 from paramserver.worker.publish.table_readers import CachedTable
 from tests.process.tables_helpers import table
@@ -35,7 +36,7 @@ class Tables(dict[str, None]):
         if self.replicas < (2 if consistency else 1):
             self.clock.now_s += timeout
             raise DeadlineExceeded("the lookup timed out", "", why="")
-        return keys
+        return TableRows(keys, 0, confirmed=self.replicas >= 2)
 
 
 def access(*, allow_stale: bool) -> tuple[RowAccess, Any, Clock]:
