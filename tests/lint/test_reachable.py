@@ -24,6 +24,7 @@ COMPUTED = {
     "lab.chaos.counter": "lab.chaos.load",
     "lab.chaos.large": "lab.chaos.load",
     "lab.chaos.reader": "lab.chaos.load",
+    "lab.chaos.readers": "lab.chaos.load",
     "worker.adapters.pytorch.optimizer.collectives.backend": "worker.adapters.pytorch.optimizer.collectives",
 }
 
