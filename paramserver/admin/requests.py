@@ -11,7 +11,7 @@ from __future__ import annotations
 import copy
 import secrets
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import field
 from hashlib import sha256
 from typing import Any, Protocol
@@ -22,7 +22,7 @@ from paramserver.admin.backup_folder import StoredRound, StoredToken
 from paramserver.admin.status import ROLES, Answer, ask_cluster, cluster_of, open_channel, refusal_of, unreachable
 from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.net import hosts
+from paramserver.net import hosts, resolver
 from paramserver.net.identity import ClusterIdentity
 from paramserver.net.one_cluster import addresses_of, identity_of, stated_name
 from paramserver.v1 import paramserver_pb2 as pb
@@ -265,11 +265,14 @@ class Admin:
 
     def init(self, address: str, request: pb.InitRequest) -> pb.InitResponse:
         """Call `Init` on one server. Raises `Refusal`, whose message names the server."""
+        if hosts.is_overdue(address):
+            raise Refusal(Reason.NOT_READY, hosts.dns_problem(address), hint=resolver.HINT)
         try:
             response: pb.InitResponse = self._call(address, Method.INIT, request, ATTEMPT_TIMEOUT_S)
         except Refusal as refusal:
             cause = "it runs an older version" if refusal.code == "UNIMPLEMENTED" else refusal.message
             refusal.message = f"{address}: {cause}"
+            refusal.hint = resolver.HINT if hosts.dns_problem(address) else refusal.hint
             raise
         return response
 
@@ -389,12 +392,7 @@ class Admin:
             address = waiting[turn % len(waiting)]
             left_s = deadline - self.clock.monotonic()
             if left_s <= 0:
-                reasons = "; ".join(f"{server}: {cause}" for server, cause in said.items())
-                raise Unreachable(
-                    f"the leader of the metadata group (group 0) did not respond within {self.timeout_s:g} s "
-                    f"({reasons})",
-                    "group 0 needs a majority of its nodes; run paramserver status and start the nodes that are down",
-                )
+                raise self._unreachable(said)
             attempt_s = min(left_s, ATTEMPT_TIMEOUT_S)
             try:
                 if self._cluster is None:  # Every request must name the cluster that it is meant for.
@@ -440,6 +438,19 @@ class Admin:
                 continue
             self._leader = address
             return answer
+
+    def _unreachable(self, said: Mapping[str, str]) -> Unreachable:
+        """Return the error for a timeout. `said` has the last problem of each server that was asked."""
+        problems = [hosts.dns_problem(server) for server in self.servers]
+        if self._cluster is None and all(problems):
+            return Unreachable(f"no server could be asked: {'; '.join(dict.fromkeys(problems))}", resolver.HINT)
+        delays = dict.fromkeys(filter(None, map(hosts.dns_delay, self.servers)))
+        reasons = "; ".join([*delays, *(f"{server}: {cause}" for server, cause in said.items())])
+        hint = "group 0 needs a majority of its nodes; run paramserver status and start the nodes that are down"
+        return Unreachable(
+            f"the leader of the metadata group (group 0) did not respond within {self.timeout_s:g} s ({reasons})",
+            resolver.HINT if delays and not said else hint,
+        )
 
     def _identity(self) -> ClusterIdentity | None:
         """Return the identity of the servers' cluster, or None if no server responds.

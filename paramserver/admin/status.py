@@ -55,7 +55,7 @@ CHANNEL_OPTIONS = (
 
 @contextlib.contextmanager
 def open_channel(address: str) -> Iterator[grpc.Channel]:
-    channel = channels.open_channel(address, CHANNEL_OPTIONS, tls.certificates(tls.from_environment()))
+    channel = channels.open_channel(hosts.resolved(address), CHANNEL_OPTIONS, tls.certificates(tls.from_environment()))
     try:
         yield channel
     finally:
@@ -75,6 +75,8 @@ def ask(
     With `blocks`, the status lists the blocks of `model`, or of all models if `model` is 0. The result is an
     `UnreachableNode` after a network error, or if `cluster` is given and the server does not belong to it.
     """
+    if hosts.is_overdue(address):
+        return UnreachableNode(address, hosts.dns_problem(address))
     with open_channel(address) as channel:
         stub: Any = paramserver_pb2_grpc.AdminStub(channel)
         request = paramserver_pb2.StatusRequest(blocks=blocks, model=model)
@@ -114,7 +116,8 @@ def cluster_of(
     `name` is the name that the cluster must have, by default the one in the environment. Raises `Refusal` if the
     servers belong to different clusters, or none has that name.
     """
-    search = Search(hosts.expanded(list(servers)), name=stated_name() if name is None else name)
+    found_hosts = [host for host in hosts.expanded(list(servers)) if not hosts.is_overdue(host)]
+    search = Search(found_hosts, name=stated_name() if name is None else name)
     ended: SimpleQueue[tuple[str, Any]] = SimpleQueue()
     with contextlib.ExitStack() as stack:
         for address in search.hosts:
@@ -204,12 +207,12 @@ def unreachable(error: grpc.RpcError, address: str) -> UnreachableNode:
     refusal, details = refusal_of(error), error.details() or ""
     node = partial(UnreachableNode, address, code=refusal.code, condition=refusal.condition)
     if refusal.code == "DEADLINE_EXCEEDED":
-        return node("timed out")
+        return node(hosts.dns_problem(address) or "timed out")
     if refusal.code == "UNAVAILABLE":
         if "Connection refused" in details:
             return node("connection refused: no server is listening")
         if "DNS" in details or "resolution" in details:
-            return node("no such host")
+            return node(hosts.dns_problem(address) or "no such host in DNS")
         if tls_problems.may_explain(details):
             problem = tls_problems.diagnose(address, tls.certificates(tls.from_environment()))
             if problem is not None:

@@ -30,6 +30,8 @@ LINUX_ONLY = (
     "wal accept-loss", "snapshot verify", "check-gpu", "rehearse",
 )  # fmt: skip
 """Commands that use the server's storage code or Linux process supervision."""
+DNS_TIMEOUT_S = 10.0
+"""How long a command without --timeout waits for a name. One silent name server takes 5 s."""
 PROBLEMS_MAX = 10
 """The maximum number of problems to print. A generated file may repeat the same mistake on every line."""
 
@@ -306,7 +308,12 @@ def run_command(command: Command, words: list[str]) -> int:
     problems += certificates(values if flags.TLS[0] in known else None)
     cluster_name(values if flags.CLUSTER_NAME in known else None)
     values.command = rest
-    return module.run(values, [*wrong, *problems])
+    if flags.CLUSTER_NAME not in known:
+        return module.run(values, [*wrong, *problems])
+    from paramserver.net import resolver
+
+    with resolver.shared(values["timeout"] if "timeout" in values.given and not problems else DNS_TIMEOUT_S):
+        return module.run(values, [*wrong, *problems])
 
 
 def cluster_name(values: flags.Values | None) -> None:

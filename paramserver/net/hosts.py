@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import ipaddress
 import socket
-import threading
-import time
 from collections.abc import Iterable, Sequence
 
+from paramserver.net import resolver
+
 WILDCARDS = ("0.0.0.0", "::")
-LOOKUP_S = 1.0
-"""How long a name may hold up the other entries of a list. gRPC then resolves it, and reaches one of its hosts."""
 
 
 class Host(str):
@@ -18,6 +16,13 @@ class Host(str):
 
     __slots__ = ("name",)
     name: str
+
+
+class Unresolved(str):
+    """An address whose name has not been resolved. `problem` explains why."""
+
+    __slots__ = ("problem",)
+    problem: str
 
 
 def _split(address: str) -> tuple[str, str]:
@@ -38,41 +43,90 @@ def is_name(address: str) -> bool:
 
 
 def _ips(address: str) -> list[str]:
-    host, port = _split(address)
     try:
-        records = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        return resolver.ips_of(_split(address)[0])
     except (OSError, UnicodeError):
         return []
-    return list(dict.fromkeys(str(place[0]) for *_, place in records))
 
 
 def expanded(addresses: Sequence[str]) -> list[str]:
     """Replace each DNS name that has several hosts with these. gRPC would reach only one of them.
 
-    A name with one address per IP version belongs to a single host, and stays as it is.
+    The name of a single host stays as it is, and so does a name that is not resolved in time. gRPC then resolves it.
     """
-    found: dict[str, list[str]] = {}
-
-    def look_up(address: str) -> None:
-        found[address] = _hosts_of(address)
-
-    lookups = [threading.Thread(target=look_up, args=(one,), daemon=True) for one in addresses if is_name(one)]
-    deadline = time.monotonic() + LOOKUP_S
-    for lookup in lookups:
-        lookup.start()
-    for lookup in lookups:
-        lookup.join(max(0, deadline - time.monotonic()) if len(addresses) > 1 else None)
-    return list(dict.fromkeys(host for address in addresses for host in found.get(address) or [address]))
+    dns = resolver.current()
+    dns.resolve([_split(one)[0] for one in addresses if is_name(one)], has_alternatives=len(addresses) > 1)
+    return list(dict.fromkeys(host for address in addresses for host in _hosts_of(address, dns)))
 
 
-def _hosts_of(address: str) -> list[str]:
-    (name, port), ips = _split(address), sorted(_ips(address))
-    if len(ips) == len({":" in ip for ip in ips}):
-        return []
-    hosts = [Host(_joined(ip, port)) for ip in ips]
-    for host in hosts:
-        host.name = name.removesuffix(".")
-    return list(hosts)
+def _hosts_of(address: str, dns: resolver.Resolver) -> list[str]:
+    name = _split(address)[0]
+    if problem := dns.problem(name):
+        unresolved = Unresolved(address)
+        unresolved.problem = problem
+        return [unresolved]
+    ips = sorted(dns.known(name))
+    return [address] if _is_one_host(ips) else [_host(address, ip) for ip in ips]
+
+
+def _is_one_host(ips: Sequence[str]) -> bool:
+    """A host has one address per IP version. Debian also maps a machine's own name to 127.0.1.1."""
+    if (outer := [ip for ip in ips if not _is_loopback(ip)]) and all(map(_is_local, outer)):
+        ips = outer
+    return len(ips) == len({":" in ip for ip in ips})
+
+
+def _host(address: str, ip: str) -> Host:
+    name, port = _split(address)
+    host = Host(_joined(ip, port))
+    host.name = name.removesuffix(".")
+    return host
+
+
+def resolved(address: str) -> str:
+    """Return the only IP address of a name that the command has resolved, so that gRPC need not resolve it again."""
+    ips = resolver.current().known(_split(address)[0])
+    return _host(address, ips[0]) if len(ips) == 1 else address
+
+
+def is_overdue(address: str) -> bool:
+    """Return whether the command's timeout has passed while it resolved this name."""
+    return resolver.current().is_overdue(_split(address)[0])
+
+
+def dns_problem(address: str) -> str:
+    """Return why the command could not resolve this name, or ""."""
+    return resolver.current().problem(_split(address)[0])
+
+
+def dns_delay(address: str) -> str:
+    """Return a note if this name has taken much of the command's time, or ""."""
+    return resolver.current().delay(_split(address)[0])
+
+
+def is_second_address(address: str, of: str) -> bool:
+    """Return whether `address` is another IP address of this machine's server `of`, such as 127.0.1.1.
+
+    Servers on loopback never have one, because each of them may have its own address with the same port.
+    """
+    (ip, port), (first, first_port) = _split(address), _split(of)
+    if is_name(address) or is_name(of) or port != first_port or _is_loopback(first):
+        return False
+    return _is_local(ip) and _is_local(first)
+
+
+def _is_loopback(ip: str) -> bool:
+    return ipaddress.ip_address(ip).is_loopback
+
+
+def _is_local(ip: str) -> bool:
+    """A socket can bind only to an address of this machine."""
+    try:
+        with socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, socket.SOCK_DGRAM) as probe:
+            probe.bind((ip, 0))
+    except OSError:
+        return False
+    return True
 
 
 def by_address(hosts: Iterable[str]) -> list[str]:
@@ -96,7 +150,7 @@ def own_address(listen: str, peers: Sequence[str], known: Sequence[str] = ()) ->
             ips = [ip for ip in _ips(peer) if host == "::" or ":" not in ip]
             # A socket on :: also serves IPv4, but a cluster that has both versions has always used IPv6.
             routes += [_route_to(ip) for ip in sorted(ips, key=lambda ip: ":" not in ip)] or [""]
-            if remote := [route for route in routes if route and not ipaddress.ip_address(route).is_loopback]:
+            if remote := [route for route in routes if route and not _is_loopback(route)]:
                 return _joined(remote[0], port)
         if routes and all(routes):
             return _joined(routes[0], port)

@@ -107,10 +107,13 @@ def unanswered(answers: Sequence[Answer]) -> CommandError:
     """Return the error to raise when no node has responded."""
     from paramserver.admin import status
     from paramserver.common.conditions import Condition
+    from paramserver.net import hosts, resolver
 
     silent = [one for one in answers if isinstance(one, status.UnreachableNode)]
     causes = "; ".join(f"{one.address}: {one.cause}" for one in silent)
     hint = "check that the servers are running and that the addresses in --servers are correct"
+    if silent and all(hosts.dns_problem(one.address) for one in silent):
+        hint = resolver.HINT
     if any(one.condition == Condition.STARTING for one in silent):
         hint = "wait until the servers have read their logs, and try again"
     if any(one.code == "UNAUTHENTICATED" for one in silent):

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import socket
+import threading
+from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 
-from paramserver.net import hosts
+from paramserver.cli import codes, entry
+from paramserver.net import hosts, resolver
 
 V4, V6 = socket.AF_INET, socket.AF_INET6
 RECORDS = {
@@ -15,6 +19,7 @@ RECORDS = {
     "one": [(V4, "10.0.0.1")],
     "dual": [(V6, "fd00::1"), (V4, "10.0.0.1")],
     "many-dual": [(V6, "fd00::2"), (V6, "fd00::1"), (V4, "10.0.0.1"), (V4, "10.0.0.2")],
+    "debian": [(V4, "127.0.1.1"), (V4, "10.0.0.9")],
     "10.0.0.1": [(V4, "10.0.0.1")],
 }
 NOT_A_NAME = "x" * 70
@@ -82,3 +87,45 @@ def test_a_wildcard_becomes_the_address_of_a_real_route() -> None:
     unusable = f"é{NOT_A_NAME}:9"
     assert hosts.own_address("0.0.0.0:7", ["127.0.0.1:9"]) == "127.0.0.1:7"
     assert hosts.own_address("0.0.0.0:7", [unusable]) == ""
+
+
+def test_a_second_address_of_this_machine_is_no_other_host(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    monkeypatch.setattr(hosts, "_is_local", lambda ip: ip.startswith("127.") or ip == "10.0.0.9")
+    assert hosts.expanded(["debian:7"]) == ["debian:7"]
+    others = ["127.0.1.1:7", "127.0.1.1:8", "10.0.0.1:7", "self:7"]
+    assert [one for one in others if hosts.is_second_address(one, of="10.0.0.9:7")] == ["127.0.1.1:7"]
+    assert not hosts.is_second_address("127.0.0.2:7", of="127.0.0.1:7")
+
+
+def test_a_command_resolves_a_name_once_until_the_result_is_old(monkeypatch: pytest.MonkeyPatch) -> None:
+    """When DNS fails later, the command keeps the hosts that it knows."""
+    monkeypatch.setattr(socket, "getaddrinfo", lookups := Mock(side_effect=resolve))
+    monkeypatch.setattr(resolver, "FRESH_S", 1e6)
+    monkeypatch.setattr(resolver, "PATIENCE_S", 1e6)
+    with resolver.shared(1e6):
+        first = hosts.expanded(["many:7", "one:7"])
+        assert (hosts.expanded(["many:7", "one:7"]), hosts.resolved("one:7")) == (first, "10.0.0.1:7")
+        assert lookups.call_count == 2
+        monkeypatch.setattr(resolver, "FRESH_S", -1)
+        lookups.side_effect = socket.gaierror(socket.EAI_AGAIN, "try again")
+        assert (hosts.expanded(["many:7", "one:7"]), lookups.call_count) == (first, 4)
+    assert hosts.resolved("one:7") == "one:7"
+
+
+@pytest.fixture
+def silent_dns(monkeypatch: pytest.MonkeyPatch) -> Iterator[Mock]:
+    """No lookup returns before the test ends. The tests use `localhost`, which gRPC would resolve without a query."""
+    ended = threading.Event()
+    monkeypatch.setattr(socket, "getaddrinfo", lookups := Mock(side_effect=lambda *_, **__: ended.wait() and []))
+    yield lookups
+    ended.set()
+
+
+@pytest.mark.parametrize("command", ["node list", "status", "cluster init"])
+def test_the_timeout_of_a_command_covers_dns(
+    silent_dns: Mock, capsys: pytest.CaptureFixture[str], command: str
+) -> None:
+    assert entry.run([*command.split(), "--servers", "localhost:1", "--timeout", "0.1"]) == codes.UNREACHABLE
+    error = capsys.readouterr().err
+    assert ("DNS has not resolved localhost" in error, resolver.HINT in error, silent_dns.call_count) == (True, True, 1)
