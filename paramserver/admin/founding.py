@@ -6,7 +6,8 @@ Each attempt starts from what the hosts report now, so the command can be repeat
 from __future__ import annotations
 
 import secrets
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from paramserver.admin.requests import PAUSE_S, Admin, AdminError, RequestRejected, Unreachable
@@ -39,6 +40,8 @@ class _Hosts(NamedTuple):
     members: dict[str, pb.InitResponse]
     waiting: dict[str, pb.InitResponse]
     failure: Refusal | None
+    token: str
+    """The digest of the `--token` with which most hosts wait or have waited, or ""."""
 
 
 def found(admin: Admin) -> Founded:
@@ -47,9 +50,11 @@ def found(admin: Admin) -> Founded:
     Every server must respond, because a silent one might belong to a cluster. Raises `AdminError`.
     """
     deadline, made = admin.clock.monotonic() + admin.timeout_s, Founded("", {})
+    token = ""
     while True:
         try:
-            seen = _ask_all(admin)
+            seen = _ask_all(admin, token)
+            token = seen.token
             if not seen.members:
                 made, problem, hint = _found(admin, seen), "its groups have no leaders yet", "repeat the command"
             else:
@@ -64,8 +69,11 @@ def found(admin: Admin) -> Founded:
         admin.clock.sleep(PAUSE_S)
 
 
-def _ask_all(admin: Admin) -> _Hosts:
-    """Ask every host. Those with another cluster name than the command, or else the waiting servers, are left out."""
+def _ask_all(admin: Admin, token: str) -> _Hosts:
+    """Ask every host, and leave out those of foreign clusters. `token` comes from the previous attempt.
+
+    A foreign cluster has another name than the command, or else the waiting servers. It may also have another token.
+    """
     answers, failures = {}, {}
     found = admin.hosts()
     for host, address in zip(found, hosts.by_address(found), strict=True):
@@ -76,17 +84,31 @@ def _ask_all(admin: Admin) -> _Hosts:
     names = {admin.cluster_name} - {""} or {one.name for one in answers.values() if not one.cluster}
     # A cluster without a name may be the intended one, whose servers have not been given the name yet.
     wanted = {str(host): one for host, one in answers.items() if one.name in ("", *names) or names <= {""}}
-    failure = next((refusal for host, refusal in failures.items() if not _is_unused_version(host, answers)), None)
+    if token := token or _token_of_most(wanted.values()):
+        wanted = {host: one for host, one in wanted.items() if not one.cluster or one.token_digest in ("", token)}
+    failure = next((refusal for host, refusal in failures.items() if not _is_unused(host, answers)), None)
     if answers and not wanted:
         failure = failure or Refusal(Reason.INVALID, f"no listed server has the cluster name {admin.cluster_name!r}")
     members = {host: one for host, one in wanted.items() if one.cluster}
-    return _Hosts(members, {host: one for host, one in wanted.items() if not one.cluster}, failure)
+    return _Hosts(members, {host: one for host, one in wanted.items() if not one.cluster}, failure, token)
 
 
-def _is_unused_version(host: str, answers: Mapping[str, pb.InitResponse]) -> bool:
-    """Return whether the host's DNS name has both IP versions, and its servers respond only on the other one."""
+def _token_of_most(answers: Collection[pb.InitResponse]) -> str:
+    """Return the token's digest if most servers wait with it. A few servers with a wrong token must found nothing."""
+    waiting = {one.address: one.token_digest for one in answers if not one.cluster}
+    counts, members = Counter(waiting.values()), sum(bool(one.cluster) for one in answers)
+    return next((digest for digest, count in counts.items() if 2 * count > len(waiting) + members), "")
+
+
+def _is_unused(host: str, answers: Mapping[str, pb.InitResponse]) -> bool:
+    """Return whether a DNS name's silent host is only a further address of servers that have responded.
+
+    That is a second address of this machine, or an address of an IP version on which no server responds.
+    """
     if not isinstance(host, hosts.Host):
         return False
+    if any(hosts.is_second_address(host, of=one) for one in answers):
+        return True
     siblings = [one for one in answers if isinstance(one, hosts.Host) and one.name == host.name]
     return {one.startswith("[") for one in siblings} == {not host.startswith("[")}
 

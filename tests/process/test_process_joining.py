@@ -69,6 +69,16 @@ def test_a_server_joins_a_cluster_of_members_unless_its_settings_differ(fleet: J
         assert list(fleet.nodes(joined.address)) == [cluster.endpoints, joined.address]
 
 
+def test_a_foreign_host_does_not_disturb_a_founding(fleet: Joiners) -> None:
+    """One listed address belongs to a cluster with another token. The others wait, and `init` founds their cluster."""
+    with Cluster(1, options=SMALL) as foreign:
+        addresses = [fleet.address() for _ in range(2)]
+        hosts = ",".join([*addresses, foreign.endpoints])
+        servers = [fleet.start(hosts, "--token=production", address=one) for one in addresses]
+        assert "founded cluster" in fleet.run(hosts, "cluster", "init")
+        assert sorted(server.number() for server in servers) == [1, 2]
+
+
 def test_a_server_of_0_9_0_cannot_be_joined(fleet: Joiners) -> None:
     """The new server names the cause and keeps waiting, because an upgrade may follow."""
     older = environment_of("3beeab81")

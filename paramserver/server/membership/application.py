@@ -34,9 +34,9 @@ class Surroundings:
     tls_problem: Callable[[str], Awaitable[str]] = _no_problem
 
     async def other_hosts(self, config: NodeConfig) -> list[str]:
-        """Return the hosts of `--join-cluster`, except this server."""
-        found = await asyncio.to_thread(self.expand, config.join_cluster)
-        return [address for address in hosts.by_address(found) if address != config.address]
+        """Return the hosts of `--join-cluster`, except this server under any of its addresses."""
+        found = hosts.by_address(await asyncio.to_thread(self.expand, config.join_cluster))
+        return [one for one in found if one != config.address and not hosts.is_second_address(one, of=config.address)]
 
 
 class Application:
@@ -55,32 +55,39 @@ class Application:
     @property
     def obstacles(self) -> str:
         """Why no server assigned a number in the last round."""
-        found = [f"{address}: {text}" for address, text in sorted(self._obstacles.items())]
+        rejections_first = sorted(self._obstacles, key=lambda address: (address not in self._rejecting, address))
+        found = [f"{address}: {self._obstacles[address]}" for address in rejections_first]
         return listed(found) or "--join-cluster names no other server"
 
     async def submit(self) -> pb.JoinResponse | None:
         """Make one attempt, and return the assignment or None.
 
-        Raises `CannotStart` if the only servers that belong to a cluster reject this one. A single rejection is not
-        enough, because another cluster may have taken over one of the addresses.
+        Raises `CannotStart` if all other hosts reject this server.
         """
         self._obstacles, self._rejecting = {}, set()
         addresses = await self._surroundings.other_hosts(self._config)
         search = Search(addresses, name=self._config.cluster_name, is_own=self._is_listed_in)
         try:
             if (described := await search.run(self._describe)) is not None:
-                return await self._apply(search.hosts_of(described), identity_of(described))
+                members, strangers = search.hosts_of(described), self._rejecting
+                if (assignment := await self._apply(members, identity_of(described))) is not None:
+                    return assignment
+                if self._rejecting:
+                    self._exit_if_rejected_by_all(addresses, {*members, *strangers})
+                return None
         except Refusal as refusal:
             self._obstacles = {",".join(self._config.join_cluster): f"{refusal.message}; {refusal.hint}"}
             return None
-        self._exit_if_rejected()
+        self._exit_if_rejected_by_all(addresses, self._rejecting)
         return None
 
     def _is_listed_in(self, description: pb.ClusterDescription) -> bool:
         return any(node.node_uuid == self._request.node_uuid for node in description.nodes)
 
-    def _exit_if_rejected(self) -> None:
-        if self._rejecting:
+    def _exit_if_rejected_by_all(self, addresses: list[str], rejecting: set[str]) -> None:
+        """A host that is silent or waits may belong to the right cluster, and a name's only record may be stale."""
+        is_one_record = len(addresses) == 1 and addresses[0] not in self._config.join_cluster
+        if self._rejecting and rejecting.issuperset(addresses) and not is_one_record:
             raise CannotStart(f"cannot join the cluster: {self._obstacles[min(self._rejecting)]}")
 
     async def _describe(self, address: str) -> pb.ClusterDescription | None:
@@ -114,8 +121,8 @@ class Application:
                 for task in calls:
                     task.cancel()
             addresses = sorted(set(named) - asked - {self._config.address})
-        if not is_welcome:
-            self._exit_if_rejected()
+        if is_welcome:
+            self._rejecting.clear()
         return None
 
     async def _ask(self, address: str, cluster: ClusterIdentity) -> pb.JoinResponse | None:

@@ -73,7 +73,8 @@ class JoinService:
         self._unary = unary
 
     async def init(self, _request: pb.InitRequest, _context: Context = None) -> pb.InitResponse:
-        return pb.InitResponse(cluster=self._charter.identity.cluster, name=self._charter.identity.name)
+        identity, token_digest = self._charter.identity, read_terms(self._charter.terms).token_digest
+        return pb.InitResponse(cluster=identity.cluster, name=identity.name, token_digest=token_digest)
 
     async def join(self, request: pb.JoinRequest, _context: Context = None) -> pb.JoinResponse:
         self._check(request)
