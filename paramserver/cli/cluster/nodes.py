@@ -265,7 +265,7 @@ DRAIN = _Drain(
     "Move the leaderships and replicas of nodes to other nodes. The nodes stay empty until --undo.\n"
     "Any number of drains can run at once, and the cluster finishes them even if the command exits.",
     f"examples:\n  paramserver node drain 3 {SOME} --dry-run\n  paramserver node drain 3 {SOME} --leaders-only\n"
-    f"  paramserver node drain 4 5 6 {SOME}\n  paramserver node drain --data-dir /var/lib/paramserver {SOME}\n",
+    f"  paramserver node drain 4 5 6 {SOME}\n  paramserver node drain --data-dir /var/lib/paramserver/data {SOME}\n",
     (
         Flag("NODE", "node numbers, such as 3 or 4 5 6 or 4-6", node_numbers, metavar="N", repeats=True),
         Flag(
