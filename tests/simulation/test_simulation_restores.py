@@ -19,7 +19,7 @@ from paramserver.worker.checkpoint import files
 from paramserver.worker.push.row_step import RowStep
 from paramserver.worker.tables.applied_rows import APPLIED_KEY
 from tests.process.every_group import divide_all_tables
-from tests.sampling import sample
+from tests.sampling import rotating
 from tests.simulation.api.cluster import SimulatedCluster
 
 MODES = {
@@ -143,11 +143,11 @@ def _all_groups(monkeypatch):
     divide_all_tables(monkeypatch.setattr)
 
 
-@pytest.mark.parametrize("seed", sample(range(24), 1))
+@pytest.mark.parametrize("seed", rotating(range(24), 1))
 def test_verified_backups_are_restored_into_one_and_five_servers(seed, tmp_path):
     """Models of every mode have extreme values and half pushes. Restored, they continue like the originals.
 
-    The five servers get a backup of the restored server, in which the half pushes are still open.
+    With an even seed, the five servers get a backup of the restored server, in which the half pushes are still open.
     """
     models, steps = [RandomModel(name, seed) for name in MODES], 2
 
@@ -180,7 +180,7 @@ def test_verified_backups_are_restored_into_one_and_five_servers(seed, tmp_path)
         return work
 
     on_cluster(restored("first", "second"), nodes=1, groups=1)
-    on_cluster(restored("second", "third"), nodes=5, groups=5)
+    on_cluster(restored("first" if seed % 2 else "second", "third"), nodes=5, groups=5)
 
 
 def test_half_of_a_repeated_push_survives_a_second_load(tmp_path):
