@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 
 from paramserver.common.errors import Reason, Refusal, shown
 from paramserver.common.listing import listed
-from paramserver.net import hosts
+from paramserver.net import hosts, resolver
 from paramserver.net.access import Access
 from paramserver.net.identity import ClusterIdentity, Metadata
 from paramserver.net.one_cluster import Search, identity_of
@@ -122,6 +122,10 @@ def tls_hint(problems: dict[str, str]) -> str:
     return hint if any(HOW in text for text in problems.values()) else ""
 
 
+def dns_hint(problems: dict[str, str]) -> str:
+    return resolver.HINT if problems and all("DNS" in text for text in problems.values()) else ""
+
+
 class Discovery:
     """Queries the servers that the user listed until one of them describes the cluster."""
 
@@ -180,9 +184,16 @@ class Discovery:
 
     async def _hosts(self) -> Sequence[str]:
         network = self._network
-        if isinstance(network, Names) and any(map(hosts.is_name, self._servers)):
-            return await run_in_thread(lambda: network.hosts(self._servers))
-        return self._servers
+        if not isinstance(network, Names) or not any(map(hosts.is_name, self._servers)):
+            return self._servers
+        # The caller's timeout may end this wait, so record its cause first.
+        pending = [] if self.problems else list(filter(hosts.is_name, self._servers))
+        self.problems.update(dict.fromkeys(pending, "DNS has not resolved this name"))
+        found = await run_in_thread(lambda: network.hosts(self._servers))
+        for name in pending:
+            self.problems.pop(name, None)
+        self.problems.update({one: one.problem for one in found if isinstance(one, hosts.Unresolved)})
+        return found
 
     async def _find(self, addresses: Sequence[str]) -> pb.ClusterDescription | None:
         """Ask the hosts. If none is in the session's cluster, also ask at that cluster's last known addresses."""
@@ -222,7 +233,8 @@ class Discovery:
                 address, Method.DESCRIBE_CLUSTER, request, self._patience_s
             )
         except Refusal as refusal:
-            self.problems[address] = refusal.message
+            if not isinstance(address, hosts.Unresolved) or refusal.code != "DEADLINE_EXCEEDED":
+                self.problems[address] = refusal.message
             if refusal.reason is Reason.UNTRUSTED:
                 self._hint = refusal.hint or self._hint
             (self._final.discard if transient(refusal) else self._final.add)(address)

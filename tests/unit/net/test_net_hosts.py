@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+import paramserver
 from paramserver.cli import codes, entry
 from paramserver.net import hosts, resolver
 
@@ -129,3 +130,9 @@ def test_the_timeout_of_a_command_covers_dns(
     assert entry.run([*command.split(), "--servers", "localhost:1", "--timeout", "0.1"]) == codes.UNREACHABLE
     error = capsys.readouterr().err
     assert ("DNS has not resolved localhost" in error, resolver.HINT in error, silent_dns.call_count) == (True, True, 1)
+
+
+@pytest.mark.usefixtures("silent_dns")
+def test_the_timeout_of_a_connection_covers_dns() -> None:
+    with pytest.raises(paramserver.errors.Unavailable, match=r"DNS has not resolved.*resolv.conf"):
+        paramserver.connect("localhost:1", timeout=0.1)

@@ -50,7 +50,14 @@ from paramserver.worker.checkpoint.table_import import with_files_opened
 from paramserver.worker.cluster import any_rank
 from paramserver.worker.cluster import session as sessions
 from paramserver.worker.cluster.catalogue import Catalogue, Description
-from paramserver.worker.cluster.discovery import Cluster, Discovery, WatchStreams, described_problems, tls_hint
+from paramserver.worker.cluster.discovery import (
+    Cluster,
+    Discovery,
+    WatchStreams,
+    described_problems,
+    dns_hint,
+    tls_hint,
+)
 from paramserver.worker.cluster.file_limit import check_descriptors
 from paramserver.worker.cluster.network import ClusterNetwork
 from paramserver.worker.cluster.recovery import RecoveryWatch
@@ -278,7 +285,8 @@ class Client(ClientLocks, ModelAdmin):
             await within(budget, self._discover(remembered), lambda: "")
         except DeadlineExceeded:
             reasons = described_problems(self._problems)
-            hint = tls_hint(self._problems) or "check that the servers are running at these addresses"
+            hint = tls_hint(self._problems) or dns_hint(self._problems)
+            hint = hint or "check that the servers are running at these addresses"
             if forked_after_connecting():
                 hint += f"; this process was forked after a connect(), which can break gRPC, so {SPAWN_HINT}"
             raise Unavailable(
