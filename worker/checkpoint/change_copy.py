@@ -247,8 +247,10 @@ async def _replace(
     async def open_(model: Description, epoch: int) -> Description:
         if added_rows is not None:
             await added_rows.load(model, epoch)
-        if await editor.counts(found) != stopped.edits or (await catalogue.describe_again(found)).spec != found.spec:
-            raise FailedPrecondition("rows or limits were edited during the change; nothing was changed", "try again")
+        edits, now = await editor.counts(found), await catalogue.describe_again(found)
+        if (edits, now.spec, now.rates) != (stopped.edits, found.spec, found.rates):
+            cause = "the learning rate, rows or limits were edited during the change; nothing was changed"
+            raise FailedPrecondition(cause, "try again")
         return await catalogue.open(model, epoch, found)
 
     loader = Loader(network=editor.network, cluster=editor.cluster, routes=editor.routes, catalogue=catalogue)

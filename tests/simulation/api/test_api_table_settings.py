@@ -5,6 +5,7 @@ import pytest
 import paramserver
 from paramserver import Change, errors
 from paramserver.cli.models.models import _described
+from paramserver.worker.checkpoint.load import Loader
 from tests.process.online_helpers import table
 
 
@@ -48,3 +49,19 @@ def test_a_model_of_tables_is_listed_with_their_optimizers(client):
     client.model("two", tables={"a": table(adagrad), "b": table(ftrl)}, rank=0)
     one, two = (summary.optimizer for summary in client.models())
     assert (one.startswith("Adagrad(learning_rate=0.5"), two) == (True, "per table: adagrad, ftrl")
+
+
+def test_a_rate_that_is_set_during_a_change_is_not_lost(client, monkeypatch):
+    mode, run = paramserver.asp(), Loader.run
+    opened(client, mode, ads=0.1).close()
+    old = client.describe("rates")
+
+    async def set_rate_first(loader, *arguments, **options):
+        monkeypatch.setattr(Loader, "run", run)
+        await loader._catalogue.set_learning_rate(old, 0.05, None)
+        return await run(loader, *arguments, **options)
+
+    monkeypatch.setattr(Loader, "run", set_rate_first)
+    with pytest.raises(errors.FailedPrecondition, match="learning rate"):
+        opened(client, mode, Change(), ads=0.1, users=0.2)
+    assert applied_rates(opened(client, mode, Change(), ads=0.1, users=0.2)) == {"ads": 0.05, "users": 0.1}
