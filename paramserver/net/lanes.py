@@ -119,7 +119,7 @@ def connect(host: str, offer: LaneOffer, *, timeout_s: float, certificates: Cert
         connection.sendall(_HELLO + offer.key)
         if connection.recv(len(_WELCOME), socket.MSG_WAITALL) != _WELCOME:
             raise LaneBroken("the server did not accept the connection's key")
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _timeval(REPLY_STALL_MS))
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeval(REPLY_STALL_MS))
         return Lane(connection)
     except BaseException:
         connection.close()
@@ -143,7 +143,8 @@ def accepted(connection: socket.socket, *, stall_ms: int) -> Lane:
     return Lane(connection, stall_ms=stall_ms)
 
 
-def _timeval(ms: int) -> bytes:
+def timeval(ms: int) -> bytes:
+    """Return the value of a socket option for a timeout."""
     return struct.pack("@ll", ms // 1000, ms % 1000 * 1000)
 
 
@@ -190,7 +191,7 @@ class Lane:
             if hasattr(socket, name):
                 connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         if stall_ms:
-            limit = _timeval(stall_ms)
+            limit = timeval(stall_ms)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
             if hasattr(socket, "TCP_USER_TIMEOUT"):

@@ -13,7 +13,7 @@ from paramserver.admin import certificates
 from paramserver.admin.status import reached
 from paramserver.lab.chaos import asynchronous
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
-from paramserver.wire.prepared import decode_request
+from paramserver.wire.prepared import PROBE, decode_request
 from paramserver.worker.tables import prepared_lookups
 from paramserver.worker.tables.lookup import RowReader
 from paramserver.worker.transport.prepared_links import LaneLink
@@ -44,7 +44,7 @@ def sent(monkeypatch):
     requests, begin, ask = [], LaneLink._begin, RowReader._ask
 
     def noted(link, request, response_bytes):
-        if decode_request(request).wanted:
+        if not decode_request(request).flags & PROBE:
             requests.append(link.address)
         return begin(link, request, response_bytes)
 

@@ -33,19 +33,31 @@ class Floors:
         self._lock = threading.Lock()
         self.versions: dict[int, int] = {}
         self.edits: dict[int, int] = {}
+        self._of_parts: dict[tuple[int, ...], list[tuple[int, int, int]]] = {}
+        """The results of `of_parts` since a floor last rose."""
         self._current_s: dict[int, float] = {}
         """For each block, a time at which its floor included every acknowledged update."""
         self._tried_s = self._result_s = self._warned_s = -math.inf
 
     def note(self, block: int, version: int, edits: int = 0, current_s: float | None = None) -> None:
         """Raise a floor to a state that was read. `current_s` is when that state was current, if it was confirmed."""
-        with self._lock:
-            if version > self.versions.get(block, 0):
-                self.versions[block] = version
-            if edits > self.edits.get(block, 0):
-                self.edits[block] = edits
-            if current_s is not None and current_s > self._current_s.get(block, -math.inf):
-                self._current_s[block] = current_s
+        if version > self.versions.get(block, 0) or edits > self.edits.get(block, 0):
+            with self._lock:
+                # In this order, a thread that finds the new floor cannot get an outdated result from `of_parts`.
+                self._of_parts.clear()
+                self.versions[block] = max(version, self.versions.get(block, 0))
+                self.edits[block] = max(edits, self.edits.get(block, 0))
+        if current_s is not None:
+            self._current_s[block] = current_s  # Any such time is valid, so threads may overwrite each other's.
+
+    def of_parts(self, parts: tuple[int, ...]) -> list[tuple[int, int, int]]:
+        """Return each part with the version and the edits of its floor. The caller must not change the list."""
+        floors = self._of_parts.get(parts)
+        if floors is None:
+            with self._lock:
+                floors = [(part, self.versions.get(part, 0), self.edits.get(part, 0)) for part in parts]
+                self._of_parts[parts] = floors
+        return floors
 
     def unconfirmed_age_ms(self, block: int, server_age_ms: int) -> int:
         """Return an upper limit on the age of an unconfirmed result that has reached the block's floor.
@@ -69,11 +81,14 @@ class Floors:
         self._tried_s = now_s
         return NEWEST
 
-    def note_result(self, model: str, *, confirmed: bool) -> None:
-        """Record that a read has succeeded. After an unconfirmed one, every read tries to confirm its state again."""
-        now_s = self._now_s()
-        self._result_s = now_s if confirmed else -math.inf
-        if not confirmed and now_s - self._warned_s >= WARNING_S:
+    def note_result(self, now_s: float) -> None:
+        """Record that a read has succeeded with the consistency that it wanted."""
+        self._result_s = now_s
+
+    def note_unconfirmed(self, model: str) -> None:
+        """Record that a read has continued without a confirmation. Every read then tries to get one again."""
+        now_s, self._result_s = self._now_s(), -math.inf
+        if now_s - self._warned_s >= WARNING_S:
             self._warned_s = now_s
             log.warning(
                 "no replica can confirm that its state of model %r is current, so reads return the newest state that "

@@ -68,6 +68,8 @@ PIECES_A_REPLICA = 2
 """The number of concurrent pieces per replica in one pull. One piece is sent while the next is requested."""
 PIECES_MAX = 64
 """The total number of concurrent pieces in one pull. Each Raft group always gets at least one."""
+UNCONFIRMED_S = 0.1
+"""After no replica of a group could confirm a read, further reads that allow it skip the attempt for this long."""
 PROBE_S = 60.0
 """The longest time for which a silent server is avoided. Keepalive pings close a dead connection sooner."""
 BACKOFF = BackoffOptions(first_ms=5, most_ms=100)
@@ -194,6 +196,8 @@ class Puller:
         self._arrived = arrived
         self._replicas = replicas or ReplicaChooser(now_s=lambda: asyncio.get_running_loop().time())
         self.floors = Floors(self._replicas.now_s)
+        self._unconfirmed: dict[int, tuple[float, dict[str, int]]] = {}
+        """For each group that could not confirm a read: when to try again, and what each replica had applied."""
         self.problems: dict[int, str] = {}
         """The reason for the last failed attempt in each Raft group. An entry is removed on success."""
 
@@ -252,23 +256,35 @@ class Puller:
         backoff = Backoff(BACKOFF, budget=self._routes.retries)
         gone: dict[str, Refusal] = {}
         first_round = True
+        until_s, applied = self._unconfirmed.get(shard.group, (0.0, {}))
+        if order.want.consistency.optional and self._replicas.now_s() < until_s:
+            if await self._ask_unconfirmed(shard, missing, order, _Round(gone, hurries=True, applied=applied), backoff):
+                return
         while True:
             this = _Round(gone, hurries=first_round)
             if await self._ask_each(shard, missing, order, this, backoff):
+                if order.want.consistency.optional:
+                    self._unconfirmed.pop(shard.group, None)
                 return
             # Some replicas could not confirm that their state is current. This pull is allowed to fall back to an
             # unconfirmed state, which may be old. But if other replicas were only slow or busy, it first tries them a
             # second time.
             if this.unconfirmed and (this.asked <= this.unconfirmed.keys() or not first_round):
-                fallback = replace(order, want=replace(order.want, consistency=ANY, unconfirmed=True))
+                self._unconfirmed[shard.group] = self._replicas.now_s() + UNCONFIRMED_S, this.unconfirmed
                 last = _Round(gone, hurries=True, applied=this.unconfirmed)
-                if await self._ask_each(shard, missing, fallback, last, backoff):
+                if await self._ask_unconfirmed(shard, missing, order, last, backoff):
                     return
             reachable = [one for one in self._cluster.addresses(shard.group) if self._network.reachable(one)]
             if gone and all(one in gone for one in reachable):
                 raise to_error(next(iter(gone.values())))
             await asyncio.sleep(backoff.next_s(min(this.later_ms, default=0)))
             first_round = False
+
+    async def _ask_unconfirmed(
+        self, shard: ShardLocation, missing: set[int], order: _Order, this: _Round, backoff: Backoff
+    ) -> bool:
+        want = replace(order.want, consistency=ANY, unconfirmed=True)
+        return await self._ask_each(shard, missing, replace(order, want=want), this, backoff)
 
     async def _ask_each(
         self, shard: ShardLocation, missing: set[int], order: _Order, this: _Round, backoff: Backoff

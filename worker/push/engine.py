@@ -651,8 +651,10 @@ class Engine:
         return self._returned(found)
 
     def _returned(self, found: Arrived | None) -> Arrived | None:
-        if found is not None:
-            self._puller.floors.note_result(self.model.spec.name, confirmed=found.confirmed)
+        if found is not None and found.confirmed:
+            self._puller.floors.note_result(asyncio.get_running_loop().time())
+        elif found is not None:
+            self._puller.floors.note_unconfirmed(self.model.spec.name)
         return found
 
     async def block_states(self) -> dict[int, PulledBlock]:

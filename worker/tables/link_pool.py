@@ -1,113 +1,120 @@
-"""Keeps a model handle's prepared connections (links) to one server open, and lends each to one lookup at a time.
+"""Keeps a model handle's prepared connections (links) to one server, and to its witness, open for its lookups.
 
-The pool opens another link whenever all are busy, up to LINKS_MAX. Further lookups wait in the order of their arrival,
-so that the threads and tasks of one handle cannot overload the server.
+The pool lends its links to one lookup at a time, and opens more whenever all are busy, up to LINKS_MAX. Further lookups
+wait in the order of their arrival, so that the threads and tasks of one handle cannot overload the server.
 
-A lookup that gives up leaves its link open. The pool reads the late response and then reuses the link, so timeouts do
-not add new connections to the load of a slow server.
+A lookup that gives up leaves its links open. The pool reads the late responses and then reuses the links, so timeouts
+do not add new connections to the load of a slow server.
+
+The pool needs no lock. A thread adds its links before it looks for waiting lookups, and the event loop adds a waiting
+lookup before it looks for links, so at least one of them finds the other.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
+from paramserver.wire.prepared import encode_probe, probed_bytes
 from paramserver.worker.concurrency.event_loop import LoopThread
-from paramserver.worker.transport.prepared_links import LaneLink, Link, Silent
+from paramserver.worker.tables.plans import Servers
+from paramserver.worker.transport.prepared_links import Link, Links, Silent
 
 LINKS_MAX = 16
 REOPEN_S = 1.0
-"""How long the pool opens no link after the server has provided none."""
+"""How long the pool opens no links after a server has provided none."""
 LATE_S = 5.0
-"""How long a link may wait for a response that its lookup no longer needs."""
+"""How long links may wait for a response that their lookup no longer needs."""
 
 
 class LinkPool:
-    """The links to one server. Any thread may call `take_idle`, `give_back` and `close`."""
+    """The links to `servers`. Any thread may call `take_idle` and `give_back`. All else runs on the event loop."""
 
-    def __init__(self, thread: LoopThread, open_link: Callable[[], Awaitable[Link | None]]) -> None:
+    def __init__(
+        self, thread: LoopThread, servers: Servers, open_link: Callable[[str], Awaitable[Link | None]]
+    ) -> None:
         self._thread = thread
+        self._servers = servers
         self._open_link = open_link
-        self._lock = threading.Lock()
-        self._idle: list[Link] = []
+        self.waits_for = servers.reader
+        """The server that a lookup is probably waiting for, if it gets no links."""
+        self._idle: list[Links] = []
         self._count = 0
-        """The number of open links."""
+        """The number of open `Links`."""
         self._opening = self._closed = False
         self._tasks: set[asyncio.Task[None]] = set()
-        self._waiting: deque[asyncio.Future[Link | None]] = deque()
+        self._waiting: deque[asyncio.Future[Links | None]] = deque()
         self._reopen_at_s = 0.0
 
-    @property
-    def unavailable(self) -> bool:
-        """Whether the pool has no link, and the server has just failed to provide one."""
-        return not self._count and asyncio.get_running_loop().time() < self._reopen_at_s
+    def take_idle(self) -> Links | None:
+        """Return idle links that work on any thread, unless other lookups are waiting. Pass them to `give_back`."""
+        links = None if self._waiting else self._pop()
+        if links is None or links.on_lanes:
+            return links
+        self.give_back(links)
+        return None
 
-    def take_idle(self) -> LaneLink | None:
-        """Return an idle link that works on any thread, unless other lookups are waiting. Pass it to `give_back`."""
-        with self._lock:
-            if self._waiting or not self._idle or not isinstance(link := self._idle[-1], LaneLink):
-                return None
-            del self._idle[-1]
-            return link
+    def _pop(self) -> Links | None:
+        try:
+            return self._idle.pop()
+        except IndexError:
+            return None
 
-    async def take(self, patience_s: float) -> Link | None:
-        """Wait for a link, and pass it to `give_back` later. Return None if the server provides none.
+    async def take(self, patience_s: float) -> Links | None:
+        """Wait for links, and pass them to `give_back` later. Return None if a server provides none.
 
         Raises `Silent` after `patience_s`.
         """
-        with self._lock:
-            if self._idle and not self._waiting:
-                return self._idle.pop()
-            turn: asyncio.Future[Link | None] = asyncio.get_running_loop().create_future()
-            self._waiting.append(turn)
+        if not self._waiting and (links := self._pop()) is not None:
+            return links
+        turn: asyncio.Future[Links | None] = asyncio.get_running_loop().create_future()
+        self._waiting.append(turn)
         self._serve()
         try:
             async with asyncio.timeout(patience_s):
                 return await turn
         except (TimeoutError, asyncio.CancelledError) as error:
-            if not turn.cancelled() and (link := turn.result()) is not None:
-                self.give_back(link)
+            if not turn.cancelled() and (links := turn.result()) is not None:
+                self.give_back(links)
             self._serve()
             if isinstance(error, TimeoutError):
                 raise Silent from None
             raise
 
-    def give_back(self, link: Link) -> None:
-        """Keep a link for the next lookup."""
-        with self._lock:
-            reusable = not link.owes and not self._closed
-            if reusable:
-                self._idle.append(link)
-            awaited = bool(self._waiting)
-        if not reusable:
-            self._thread.call_soon(lambda: self._start(self._finish(link)))
-        elif awaited:
+    def give_back(self, links: Links) -> None:
+        """Keep links for the next lookup."""
+        if links.owes:
+            self._thread.call_soon(lambda: self._start(self._finish(links)))
+            return
+        self._idle.append(links)
+        if self._waiting or self._closed:
             self._thread.call_soon(self._serve)
 
     def close(self) -> None:
-        """Close each link now, or when its lookup ends."""
+        """Close all links now, or when their lookup ends."""
         self._closed = True
-        self._thread.call_soon(self._stop)
-
-    # --- on the event loop
+        for task in self._tasks:
+            task.cancel()
+        self._serve()
 
     def _serve(self) -> None:
-        """Pass the idle links to the waiting lookups, and open a link for the others if that is allowed."""
-        with self._lock:
-            while self._waiting and (self._idle or self._waiting[0].done()):
-                if not (turn := self._waiting.popleft()).done():
-                    turn.set_result(self._idle.pop())
-            if not self._waiting or self._opening:
-                return
-            if self._count < LINKS_MAX and asyncio.get_running_loop().time() >= self._reopen_at_s and not self._closed:
-                self._opening = True
-                self._start(self._open())
-            elif not self._count:
-                self._turn_away()
+        """Pass the idle links to the waiting lookups, and open more for the others if that is allowed."""
+        if self._closed:
+            self._close_idle()
+        while self._waiting and (self._waiting[0].done() or (links := self._pop()) is not None):
+            if not (turn := self._waiting.popleft()).done():
+                turn.set_result(links)
+        if not self._waiting:
+            return
+        may_open = self._count < LINKS_MAX and asyncio.get_running_loop().time() >= self._reopen_at_s
+        if self._closed or not (may_open or self._opening or self._count):
+            self._turn_away()
+        elif may_open and not self._opening:
+            self._opening = True
+            self._start(self._open())
 
     def _turn_away(self) -> None:
         while self._waiting:
@@ -121,42 +128,46 @@ class LinkPool:
 
     async def _open(self) -> None:
         try:
-            link = await self._open_link()
+            links = await self._new_links()
         finally:
-            self._opening = False
-        if link is None:
+            self._opening, self.waits_for = False, self._servers.reader
+        if links is None:
             self._reopen_at_s = asyncio.get_running_loop().time() + REOPEN_S
         else:
             self._count += 1
-            self.give_back(link)
+            self._idle.append(links)
         self._serve()
 
-    async def _finish(self, link: Link) -> None:
-        """Read the response that a lookup has left behind, and keep the link. Close it if that fails."""
+    async def _new_links(self) -> Links | None:
+        reader_address, witness_address, parts = self._servers
+        with contextlib.ExitStack() as unfinished:
+            if (reader := await self._open_link(reader_address)) is None:
+                return None
+            unfinished.callback(reader.close)
+            witness = None
+            if witness_address:
+                self.waits_for = witness_address
+                if (witness := await self._open_link(witness_address)) is None:
+                    return None
+            unfinished.pop_all()
+        return Links(reader, witness, encode_probe(parts), probed_bytes(len(parts)))
+
+    async def _finish(self, links: Links) -> None:
+        """Read the responses that a lookup has left behind, and keep the links. Close them if that fails."""
         try:
             if not self._closed:
-                await link.receive(LATE_S)
+                await links.discard_responses(LATE_S)
         except (Silent, OSError):
             self._close_idle()  # They lead to the same server, which has probably ended.
         finally:
-            if link.owes or self._closed:
+            if links.owes:
                 self._count -= 1
-                link.close()
+                links.close()
             else:
-                self.give_back(link)
+                self._idle.append(links)
             self._serve()
 
     def _close_idle(self) -> None:
-        with self._lock:
-            idle, self._idle = self._idle, []
-        self._count -= len(idle)
-        for link in idle:
-            with contextlib.suppress(OSError):
-                link.close()
-
-    def _stop(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        self._close_idle()
-        with self._lock:
-            self._turn_away()
+        while (links := self._pop()) is not None:
+            self._count -= 1
+            links.close()

@@ -9,11 +9,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import threading
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 
@@ -37,11 +36,9 @@ LANE_BYTES = 128 << 10
 """Responses of at least this size are faster over a data connection (lane) than over gRPC."""
 REQUESTS_MAX = 16
 """The maximum number of requests that one lookup has in flight."""
-_seen_lock = threading.Lock()
 
 
-@dataclass(frozen=True, slots=True)
-class LookupResult:
+class LookupResult(NamedTuple):
     """The result of a lookup. `rows` has one array per table, with one row per requested hash."""
 
     rows: Sequence[Flat]
@@ -68,19 +65,24 @@ class _Request:
 class RowReader(Puller):
     """Reads rows for one model handle."""
 
-    min_edits: Sequence[int] = ()
-    """For each part, the number of writes and deletions that a replica must have applied to serve a lookup."""
-    _seen = 0
-    """The highest version that a lookup in a synchronous model has returned. All its parts share their versions."""
+    _own_edits: Sequence[int] = ()
+
+    @property
+    def min_edits(self) -> Sequence[int]:
+        """For each part, the number of edits when this handle claimed its rank, or last wrote or deleted rows."""
+        return self._own_edits
+
+    @min_edits.setter
+    def min_edits(self, counts: Sequence[int]) -> None:
+        self._own_edits = counts
+        for part, count in enumerate(counts):
+            self.floors.note(part, 0, count)
 
     async def read(self, hashes: Sequence[Hashes], want: PullTarget) -> LookupResult:
         """Read rows. `hashes` has one array of key hashes per table, which may repeat and have any order.
 
         Without any key, the lookup reads the state of all parts. There is no timeout, so the caller must cancel it.
         """
-        return await self._read(hashes, self._target(want))
-
-    async def _read(self, hashes: Sequence[Hashes], want: PullTarget) -> LookupResult:
         # A gRPC request needs ascending hashes.
         unsorted = {
             table: np.unique(own, return_inverse=True) for table, own in enumerate(hashes) if not is_ascending(own)
@@ -88,7 +90,7 @@ class RowReader(Puller):
         ascending = [unsorted[table][0] if table in unsorted else own for table, own in enumerate(hashes)]
         found = await self._read_ascending(ascending, want)
         rows = [own[unsorted[table][1]] if table in unsorted else own for table, own in enumerate(found.rows)]
-        return replace(found, rows=rows)
+        return found._replace(rows=rows)
 
     async def _read_ascending(self, hashes: Sequence[Hashes], want: PullTarget) -> LookupResult:
         rows = self._empty_rows(hashes)
@@ -128,22 +130,10 @@ class RowReader(Puller):
     def _asynchronous(self) -> bool:
         return self._model().spec.mode.asynchronous
 
-    def _target(self, want: PullTarget) -> PullTarget:
-        """Return a target that excludes the versions before those that this reader has returned."""
-        return replace(want, min_version=self._seen) if want.version is None and want.min_version < self._seen else want
-
-    def _lowest_states(self, want: PullTarget) -> list[tuple[int, int, int]]:
-        """Return the number of each part, with the lowest version and number of edits that a replica may have."""
-        versions, edits, own_edits, states = self.floors.versions, self.floors.edits, self.min_edits, []
-        for part in range(self._model().parts):
-            version = max(want.min_version, versions.get(part, 0)) if want.version is None else want.version
-            states.append((part, version, max(edits.get(part, 0), own_edits[part] if own_edits else 0)))
-        return states
-
     def _result(
         self,
         rows: Sequence[Flat],
-        states: Sequence[tuple[int, Sequence[int]]],
+        states: Sequence[tuple[int, PartRead]],
         age_ms: int,
         want: PullTarget,
         began_s: float,
@@ -152,17 +142,21 @@ class RowReader(Puller):
 
         Return None if the parts of a synchronous model have different versions. Asynchronous parts share no version.
         """
-        versions = [state[0] for _, state in states]
-        version = min(versions)
-        if not self._asynchronous:
-            if version < max(versions):
+        version = states[0][1].version
+        for _, state in states:
+            if state.version != version and not self._asynchronous:
                 return None
-            with _seen_lock:
-                self._seen = max(self._seen, version)
-        current_s = want.current_s(began_s, age_ms)
-        for part, (_, newest, edits, _) in states:
-            self.floors.note(part, newest, edits, current_s)
-        self.floors.note_result(self._model().spec.name, confirmed=not want.unconfirmed)
+            version = min(version, state.version)
+        floors, current_s = self.floors, want.current_s(began_s, age_ms)
+        for part, state in states:
+            floors.note(part, state.newest, state.edits, current_s)
+        if not self._asynchronous and len(states) < self._model().parts:
+            for part in range(self._model().parts):  # A later lookup of other keys must not have a lower version.
+                floors.note(part, version)
+        if want.unconfirmed:
+            floors.note_unconfirmed(self._model().spec.name)
+        else:
+            floors.note_result(began_s)
         return LookupResult(rows, version, age_ms, not want.unconfirmed)
 
     # --- requests over gRPC
@@ -236,7 +230,7 @@ class RowReader(Puller):
 
     def _message(self, shard: ShardLocation, request: _Request, want: PullTarget) -> pb.LookupRequest:
         model = self._model()
-        _, version, edits = self._lowest_states(want)[request.part]
+        ((_, floor, edits),) = self.floors.of_parts((request.part,))
         message = pb.LookupRequest(
             cluster=self._cluster.identity,
             group=shard.group,
@@ -253,9 +247,9 @@ class RowReader(Puller):
             lane=LANE if request.size >= LANE_BYTES else 0,
         )
         if want.version is not None:
-            message.version = version
+            message.version = want.version
         else:
-            message.min_version = version
+            message.min_version = max(want.min_version, floor)
         return message
 
 

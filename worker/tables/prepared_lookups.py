@@ -1,7 +1,7 @@
 """Reads rows over prepared connections (links), on which a lookup is one small request per server.
 
-If its links are idle, a blocking lookup runs entirely on the caller's thread. Sending and receiving are separate calls,
-so a worker can request its next rows while its push is in flight.
+If its links are idle, a blocking lookup runs entirely on the caller's thread. Sending and receiving can be separate
+calls, so a worker can request its next rows while its push is in flight.
 
 A lookup that a server declines, or does not respond to, uses gRPC (`RowReader`), which retries and reports errors.
 
@@ -9,8 +9,8 @@ A linearizable lookup is a quorum read (R11 quorum-reads). While pushes arrive, 
 that. After a read that was not confirmed, the handle therefore uses the next of these routes for a while:
 
 1. Any replica reads the rows, and a second one reports its state.
-2. Each part's leader reads the rows, and a second replica reports its state.
-3. Any replica reads the rows after it has asked its leader for a read index.
+2. If the tables have one part, its leader reads the rows, and a second replica reports its state.
+3. Any replica reads the rows after it has asked the leaders for a read index.
 """
 
 from __future__ import annotations
@@ -19,11 +19,13 @@ import asyncio
 import contextlib
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from dataclasses import replace
 from enum import IntEnum
 from functools import cached_property, partial
+from time import monotonic
+from typing import NamedTuple
 
 from paramserver.numerics.tables.keys import Hashes
+from paramserver.numerics.types import Flat
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.prepared import KEYS_MAX, ROWS_BYTES_MAX
 from paramserver.worker.concurrency.event_loop import LoopThread
@@ -31,12 +33,14 @@ from paramserver.worker.errors import ProtocolError
 from paramserver.worker.pull.blocks import ChecksumMismatch
 from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.pull.replicas import PullPolicy
-from paramserver.worker.tables.exchange import Declined, Exchange, Shape
+from paramserver.worker.tables.division import Division
+from paramserver.worker.tables.flight import Flight, NoLinks
+from paramserver.worker.tables.legs import Declined, Keys, Leg
 from paramserver.worker.tables.link_pool import LinkPool
 from paramserver.worker.tables.lookup import LANE_BYTES, LookupResult, RowReader
-from paramserver.worker.tables.plans import Part, Plan, plan_for
+from paramserver.worker.tables.plans import Part, Servers, readers_of, with_witnesses
 from paramserver.worker.transport.network import PreparesLookups
-from paramserver.worker.transport.prepared_links import LaneLink, Link, Silent
+from paramserver.worker.transport.prepared_links import Link, Silent
 from paramserver.worker.transport.retry import time_left_s
 
 SILENCE_S, SILENCE_MOST_S = 0.5, 4.0
@@ -48,13 +52,27 @@ ROUTE_S = 1.0
 """How long linearizable lookups stay on a later route."""
 DETOUR_S = 2.0
 """How long a plan is kept if it had to avoid a server."""
-_FAILURES = (Silent, OSError, Declined, ChecksumMismatch, ProtocolError)
+REOPEN_S = 1.0
+"""How long plans avoid a server that has provided no link."""
+UNUSED_S = 10.0
+"""How long the links of an earlier plan stay open, in case the next plan returns to them."""
+_FAILURES = (Silent, OSError, NoLinks, Declined, ChecksumMismatch, ProtocolError)
 
 
 class _Route(IntEnum):
+    UNCONFIRMED = 0
+    """The route of all lookups that are not linearizable."""
     ANY_REPLICA = 1
-    LEADERS = 2
+    LEADER = 2
     READ_INDEX = 3
+
+
+class _Plan(NamedTuple):
+    legs: Sequence[Leg]
+    route: _Route
+    leader_changes: int
+    """The value of `Routes.changes` when the plan was made."""
+    until_s: float
 
 
 class PreparedRowReader(RowReader):
@@ -62,6 +80,7 @@ class PreparedRowReader(RowReader):
 
     _thread: LoopThread | None = None
     _eager = _reads_ahead = False
+    _sweep: asyncio.TimerHandle | None = None
     _slowest_s = 0.0
     _route, _route_until_s = _Route.ANY_REPLICA, 0.0
 
@@ -70,13 +89,21 @@ class PreparedRowReader(RowReader):
         # Round robin chooses a replica for each request.
         if isinstance(self._network, PreparesLookups) and self._replicas.policy is not PullPolicy.ROUND_ROBIN:
             self._thread, self._eager = thread, eager
-            self._pools: dict[str, LinkPool] = {}
-            self._plans: dict[tuple[bool, bool], tuple[Plan, int, float]] = {}
-            """By the arguments of `plan_for`: the plan, the count of route changes when it was made, and its end."""
+            self._dims = [table.dim for table in self._model().spec.tables]
+            parts = self._model().parts
+            # Large lookups use the links of all leaders. A single part has only one leader, so its replicas take turns.
+            self._large_bytes = parts * LANE_BYTES if parts > 1 else math.inf
+            self._pools: dict[Servers, LinkPool] = {}
+            self._plans: dict[tuple[_Route, bool], _Plan] = {}
+            """By route, and by whether the lookup is large."""
+            self._no_link_until_s: dict[str, float] = {}
 
     def close(self) -> None:
+        """Close all links. Call this on the event loop."""
         if self._thread is not None:
             self._thread = None
+            if self._sweep is not None:
+                self._sweep.cancel()
             for pool in self._pools.values():
                 pool.close()
 
@@ -84,43 +111,71 @@ class PreparedRowReader(RowReader):
 
     def read_now(self, hashes: Sequence[Hashes], want: PullTarget, left_s: float) -> LookupResult | None:
         """Read rows within `left_s` seconds, without the event loop. Return None if the caller must use `read`."""
-        flight = self._sent_now(hashes, self._target(want), left_s)
-        if flight is None:
+        began_s = monotonic()
+        keys, rows_bytes, plan = self._planned(hashes, want, began_s)
+        if plan is None:
             return None
-        with flight:
-            flight.receive_now()
-        return flight.result()
+        patience_s = self._patience_s(left_s)
+        if len(plan.legs) > 1:
+            with self._sent_now(plan, keys, want, left_s) as receive:
+                return receive()
+        # Most lookups have one server. They do what a `Flight` does, in a few calls.
+        (leg,) = plan.legs
+        if (links := leg.pool.take_idle()) is None:
+            return None
+        try:
+            links.send_now(leg.request(keys, want), leg.head_bytes + rows_bytes, patience_s)
+            response, probed = links.receive_now(patience_s, began_s + left_s)
+            states, age_ms = leg.checked(response, probed, rows_bytes, want)
+        except _FAILURES as error:
+            self._failed_on_thread(leg, links.waits_for, error)
+            return None
+        finally:
+            leg.pool.give_back(links)
+            self._note_duration(monotonic() - began_s)
+        if not states.confirmed:
+            self._take_route_after(plan.route)
+            return None
+        return self._result(self._by_table(keys, leg.rows(response, keys)), states.parts, age_ms, want, began_s)
+
+    def exchange(
+        self, hashes: Sequence[Hashes], want: PullTarget
+    ) -> contextlib.AbstractContextManager[Callable[[], LookupResult | None]]:
+        """Request rows, and yield a function that waits for them. It returns None if the caller must use `read`."""
+        keys, _, plan = self._planned(hashes, want, monotonic())
+        return contextlib.nullcontext(lambda: None) if plan is None else self._sent_now(plan, keys, want, math.inf)
 
     @contextlib.contextmanager
-    def exchange(self, hashes: Sequence[Hashes], want: PullTarget) -> Iterator[Callable[[], LookupResult | None]]:
-        """Request rows, and yield a function that waits for them. It returns None if the caller must use `read`."""
-        flight = self._sent_now(hashes, self._target(want), math.inf)
-        if flight is None:
-            yield lambda: None
-            return
+    def _sent_now(
+        self, plan: _Plan, keys: Keys, want: PullTarget, left_s: float
+    ) -> Iterator[Callable[[], LookupResult | None]]:
+        began_s, patience_s, sent = monotonic(), self._patience_s(left_s), False
+        flight = Flight(plan.legs, self._division, self._dims, keys, want)
 
         def receive() -> LookupResult | None:
-            with flight:
-                flight.receive_now()
-            return flight.result()
+            waits_since_s = monotonic()
+            try:
+                flight.receive_now(patience_s, began_s + left_s)
+            except _FAILURES as error:
+                self._failed_on_thread(flight.leg, flight.waits_for, error)
+                return None
+            finally:
+                self._note_duration(monotonic() - waits_since_s)
+            return self._landed(flight, plan, keys, want, began_s)
 
         try:
-            yield receive
+            try:
+                sent = flight.send_now(patience_s)
+            except _FAILURES as error:
+                self._failed_on_thread(flight.leg, flight.waits_for, error)
+            yield receive if sent else lambda: None
         finally:
             flight.release()
 
-    def _sent_now(self, hashes: Sequence[Hashes], want: PullTarget, left_s: float) -> _Flight | None:
-        """Send the requests, if the handle has a plan and idle links for them."""
-        if self._thread is None or (kind := self._kind_of_plan(hashes, want)) is None:
-            return None
-        if (plan := self._known_plan(kind)) is None:
-            return None
-        flight = _Flight(self, plan, hashes, want, left_s)
-        with flight:
-            if flight.take_idle_links():
-                flight.send_now()
-                return flight.keep_links()
-        return None
+    def _failed_on_thread(self, leg: Leg, address: str, error: BaseException) -> None:
+        self._plans.clear()
+        if (thread := self._thread) is not None:
+            thread.call_soon(partial(self._avoid, leg, address, type(error)))
 
     # --- on the event loop
 
@@ -131,112 +186,174 @@ class PreparedRowReader(RowReader):
 
         Only one lookup at a time does so, because a slow push must not occupy all links.
         """
-        flight = None if self._reads_ahead else self._flight(hashes, self._target(want))
-        if flight is None:
-            await pushed()
-            return None
-        self._reads_ahead = True
-        try:
-            with flight:
-                await flight.send()
-                flight.keep_links()
-            await pushed()
-            with flight:
-                await flight.receive()
-        finally:
-            self._reads_ahead = False
-            flight.release()
-        return flight.result()
+        found = None
+        if not self._reads_ahead:
+            self._reads_ahead = True
+            try:
+                found, _ = await self._attempt_prepared(hashes, want, pushed)
+            finally:
+                self._reads_ahead = False
+        await pushed()
+        return found
 
-    async def _read(self, hashes: Sequence[Hashes], want: PullTarget) -> LookupResult:
+    async def read(self, hashes: Sequence[Hashes], want: PullTarget) -> LookupResult:
         for _ in _Route:
-            if (flight := await self._exchanged(hashes, want)) is None:
-                break
-            if (found := flight.result()) is not None:
+            found, flight = await self._attempt_prepared(hashes, want)
+            if found is not None:
                 return found
-            if flight.uneven is not None:
-                # Parts differ by at most one step, so all of them usually still have the lowest version.
-                again = await self._exchanged(hashes, PullTarget(flight.uneven.version))
-                if again is not None and (found := again.result()) is not None:
-                    return replace(found, age_ms=flight.uneven.age_ms)
+            if flight is None:
                 break
-            if not flight.missed_quorum:
+            if all(states.confirmed for states in flight.states):
+                # The parts have different versions. They differ by at most one step, so all usually have the lowest.
+                lowest = PullTarget(min(states.version for states in flight.states))
+                found, _ = await self._attempt_prepared(hashes, lowest)
+                if found is not None:
+                    return found._replace(age_ms=flight.age_ms)
                 break
-        return await super()._read(hashes, want)
+        return await super().read(hashes, want)
 
-    async def _exchanged(self, hashes: Sequence[Hashes], want: PullTarget) -> _Flight | None:
-        flight = self._flight(hashes, want)
-        if flight is not None:
-            with flight:
-                await flight.send()
-                await flight.receive()
-        return flight
+    async def _attempt_prepared(
+        self, hashes: Sequence[Hashes], want: PullTarget, between: Callable[[], Awaitable[None]] | None = None
+    ) -> tuple[LookupResult | None, Flight | None]:
+        """Send a lookup, await `between()`, and receive it. Return the result, and the flight if all responded."""
+        now_s = self._replicas.now_s
+        began_s = waits_since_s = now_s()
+        keys, _, plan = self._planned(hashes, want, began_s, may_choose=True)
+        if plan is None:
+            return None, None
+        flight, patience_s = Flight(plan.legs, self._division, self._dims, keys, want), self._patience_s(time_left_s())
+        waits_for_server = True
+        try:
+            await flight.send(patience_s)
+            if between is not None:
+                waits_for_server = False
+                await between()
+                waits_for_server, waits_since_s = True, now_s()
+            await flight.receive(patience_s)
+        except (*_FAILURES, asyncio.CancelledError) as error:
+            # A call that times out is cancelled. It still shows which server is silent.
+            if waits_for_server:
+                self._avoid(flight.leg, flight.waits_for, type(error))
+            if waits_for_server and not isinstance(error, asyncio.CancelledError):
+                return None, None
+            raise
+        finally:
+            flight.release()
+            if waits_for_server:
+                self._note_duration(now_s() - waits_since_s)
+        return self._landed(flight, plan, keys, want, began_s), flight
 
-    def _flight(self, hashes: Sequence[Hashes], want: PullTarget) -> _Flight | None:
-        if self._thread is None or (kind := self._kind_of_plan(hashes, want)) is None:
+    def _avoid(self, leg: Leg, address: str, error: type[BaseException]) -> None:
+        """Make the next lookup choose its servers again, and prefer others to the one that caused the error."""
+        if error is NoLinks:
+            return  # `_open_link` has recorded a server without links. Otherwise, only this lookup was too large.
+        self._plans.clear()
+        if error in (Silent, asyncio.CancelledError):
+            part = leg.servers.parts[0]
+            self._watch_silent(address, self._model().shards[part], self._layout.blocks + part)
+        else:
+            self._replicas.note_failure(address)
+
+    # --- on any thread
+
+    def _patience_s(self, left_s: float) -> float:
+        return min(left_s, max(min(SILENCE_S, left_s / 2), min(3 * self._slowest_s, SILENCE_MOST_S)))
+
+    def _note_duration(self, duration_s: float) -> None:
+        self._slowest_s = max(duration_s, 0.9 * self._slowest_s)
+
+    def _landed(self, flight: Flight, plan: _Plan, keys: Keys, want: PullTarget, began_s: float) -> LookupResult | None:
+        """Return the result of a flight, or None if it was not confirmed or has found different versions."""
+        if not all(states.confirmed for states in flight.states):
+            self._take_route_after(plan.route)
             return None
-        plan = self._known_plan(kind) or self._new_plan(kind)
-        return None if plan is None else _Flight(self, plan, hashes, want, time_left_s())
+        parts = [part for states in flight.states for part in states.parts]
+        return self._result(self._by_table(keys, flight.rows()), parts, flight.age_ms, want, began_s)
+
+    def _by_table(self, keys: Keys, rows: list[Flat]) -> list[Flat]:
+        if len(keys) == len(self._dims):
+            return rows
+        by_table = self._no_rows.copy()
+        for (table, _), own in zip(keys, rows, strict=True):
+            by_table[table] = own
+        return by_table
+
+    def _take_route_after(self, route: _Route) -> None:
+        tries_leader = route is _Route.ANY_REPLICA and self._model().parts == 1
+        self._route_until_s = self._replicas.now_s() + ROUTE_S
+        self._route = max(self._route, _Route.LEADER if tries_leader else _Route.READ_INDEX)
 
     # --- plans
 
     @cached_property
-    def _shape(self) -> Shape:
-        return Shape(self._model().spec.tables, self._model().parts)
+    def _division(self) -> Division:
+        return Division(self._model().spec.tables, self._model().parts)
 
-    def _kind_of_plan(self, hashes: Sequence[Hashes], want: PullTarget) -> tuple[bool, bool] | None:
-        """Return whether to prefer leaders and whether to make a quorum read, or None if the lookup is too large."""
-        keys = rows_bytes = 0
-        for dim, own in zip(self._shape.dims, hashes, strict=True):
-            keys += len(own)
-            rows_bytes += 4 * dim * len(own)
-        if keys > KEYS_MAX or rows_bytes > ROWS_BYTES_MAX:
-            return None
-        # Large lookups use the links of all leaders. A single part has only one leader, so its replicas take turns.
-        parts = self._model().parts
-        leaders = self._eager or (parts > 1 and rows_bytes >= parts * LANE_BYTES)
-        if not want.consistency.linearizable:
-            return leaders, False
-        route = self._current_route()
-        return leaders or route is _Route.LEADERS, route is not _Route.READ_INDEX
+    def _planned(
+        self, hashes: Sequence[Hashes], want: PullTarget, now_s: float, *, may_choose: bool = False
+    ) -> tuple[Keys, int, _Plan | None]:
+        """Return the keys of each table that has any, the size of their rows, and the plan if there is one.
 
-    def _current_route(self) -> _Route:
-        if self._route is not _Route.ANY_REPLICA and self._replicas.now_s() >= self._route_until_s:
+        A plan lasts until a leader changes or a server fails. Only the event loop `may_choose` a new one.
+        """
+        if self._thread is None or (self._unconfirmed and self._expects_no_confirmation(want, now_s)):
+            return (), 0, None
+        keys, count, rows_bytes = [], 0, 0
+        for table, own in enumerate(hashes):
+            if len(own):
+                keys.append((table, own))
+                count += len(own)
+                rows_bytes += 4 * self._dims[table] * len(own)
+        if count > KEYS_MAX or rows_bytes > ROWS_BYTES_MAX:
+            return keys, rows_bytes, None
+        if now_s >= self._route_until_s:
             self._route = _Route.ANY_REPLICA
-        return self._route
+        kind = self._route if want.consistency.linearizable else _Route.UNCONFIRMED, rows_bytes >= self._large_bytes
+        plan = self._plans.get(kind)
+        if plan is None or plan.leader_changes != self._routes.changes or now_s >= plan.until_s:
+            plan = self._choose(*kind, now_s) if may_choose else None
+        return keys, rows_bytes, plan
 
-    def _take_route_after(self, route: _Route) -> None:
-        model = self._model()
-        # The leaders of a synchronous model apply a step at different times, so their versions would often differ.
-        try_leaders = route is _Route.ANY_REPLICA and (model.parts == 1 or model.spec.mode.asynchronous)
-        self._route_until_s = self._replicas.now_s() + ROUTE_S
-        self._route = max(self._route, _Route.LEADERS if try_leaders else _Route.READ_INDEX)
+    def _expects_no_confirmation(self, want: PullTarget, now_s: float) -> bool:
+        """Return whether the read will probably continue without a confirmation, which only gRPC can do."""
+        latest_s = max((until_s for until_s, _ in list(self._unconfirmed.values())), default=0.0)
+        return want.consistency.optional and now_s < latest_s + ROUTE_S
 
-    def _known_plan(self, kind: tuple[bool, bool]) -> Plan | None:
-        """Return the plan, unless a leader has changed or a server has failed since it was made."""
-        if (known := self._plans.get(kind)) is None:
-            return None
-        plan, changes, until_s = known
-        return plan if changes == self._routes.changes and self._replicas.now_s() < until_s else None
-
-    def _new_plan(self, kind: tuple[bool, bool]) -> Plan | None:
-        model, parts, until_s = self._model(), [], math.inf
+    def _choose(self, route: _Route, large: bool, now_s: float) -> _Plan | None:
+        model, parts = self._model(), []
         for shard in model.shards[: model.parts]:
-            replicas, route = self._cluster.addresses(shard.group), self._routes.get(shard.group)
-            usable = [one for one in self._candidates(shard.group, set()) if not self._pool(one).unavailable]
-            parts.append(Part(len(replicas), usable, route.address if route else ""))
-            if len(self._replicas.healthy(usable)) < len(replicas):
-                until_s = self._replicas.now_s() + DETOUR_S
-        plan = plan_for(parts, self._replicas, leaders=kind[0], quorum=kind[1])
-        if plan is not None:
-            self._plans[kind] = plan, self._routes.changes, until_s
+            known = self._routes.get(shard.group)
+            linked = [one for one in self._candidates(shard.group, set()) if self._no_link_until_s.get(one, 0) <= now_s]
+            replicas = len(self._cluster.addresses(shard.group))
+            parts.append(Part(replicas, self._replicas.healthy(linked), known.address if known else ""))
+        if not all(part.healthy for part in parts):
+            return None
+        chosen = readers_of(parts, self._replicas, leaders=self._eager or large or route is _Route.LEADER)
+        witnessed = None
+        if route in (_Route.ANY_REPLICA, _Route.LEADER):
+            witnessed = with_witnesses(chosen, parts, self._replicas)
+        legs = [
+            Leg(servers, self._pool(servers), self._dims, self.floors, quorum=witnessed is not None)
+            for servers in sorted(witnessed or chosen)
+        ]
+        detour = any(len(part.healthy) < part.replicas for part in parts)
+        plan = _Plan(legs, route, self._routes.changes, now_s + DETOUR_S if detour else math.inf)
+        self._plans[route, large] = plan
+        if self._sweep is None:
+            self._sweep = asyncio.get_running_loop().call_later(UNUSED_S, self._close_unused_pools)
         return plan
 
-    def _pool(self, address: str) -> LinkPool:
-        if address not in self._pools:
+    def _pool(self, servers: Servers) -> LinkPool:
+        if servers not in self._pools:
             assert self._thread is not None
-            self._pools[address] = LinkPool(self._thread, partial(self._open_link, address))
-        return self._pools[address]
+            self._pools[servers] = LinkPool(self._thread, servers, self._open_link)
+        return self._pools[servers]
+
+    def _close_unused_pools(self) -> None:
+        self._sweep = None
+        used = {leg.servers for plan in list(self._plans.values()) for leg in plan.legs}
+        for servers in self._pools.keys() - used:
+            self._pools.pop(servers).close()
 
     async def _open_link(self, address: str) -> Link | None:
         assert isinstance(self._network, PreparesLookups)
@@ -250,129 +367,7 @@ class PreparedRowReader(RowReader):
             blocks=self._layout.blocks,
         )
         link: Link | None = await self._network.prepare_lookups(address, wanted)
+        if link is None:
+            self._no_link_until_s[address] = self._replicas.now_s() + REOPEN_S
+            self._plans.clear()
         return link
-
-    def _avoid(self, address: str, part: int, *, silent: bool) -> None:
-        """Make the next lookup choose its servers again, and prefer others to this one."""
-        self._plans.clear()
-        if silent:
-            self._watch_silent(address, self._model().shards[part], self._layout.blocks + part)
-        else:
-            self._replicas.note_failure(address)
-
-
-class _Flight:
-    """One `Exchange` on borrowed links.
-
-    As a context manager, it records and suppresses a server's failure, and returns the links unless `keep_links` was
-    called within it.
-    """
-
-    def __init__(
-        self, reader: PreparedRowReader, plan: Plan, hashes: Sequence[Hashes], want: PullTarget, left_s: float
-    ) -> None:
-        self._reader, self._want, self._route = reader, want, reader._route
-        self._began_s = self._waits_since_s = reader._replicas.now_s()
-        self._deadline_s = self._began_s + left_s
-        self._patience_s = max(min(SILENCE_S, left_s / 2), min(3 * reader._slowest_s, SILENCE_MOST_S))
-        self._exchange = Exchange(reader._shape, plan, hashes, want, reader._lowest_states(want))
-        self._links: list[Link] = []
-        self._leg = plan.legs[0]
-        """The server that the flight is waiting for."""
-        self._on_loop = self._keeps_links = self._failed = False
-        self.missed_quorum = False
-        self.uneven: LookupResult | None = None
-        """If the parts of a synchronous model had different versions, the lowest version and the highest age."""
-
-    def take_idle_links(self) -> bool:
-        for call in self._exchange.calls:
-            if (link := self._reader._pools[call.leg.address].take_idle()) is None:
-                return False
-            self._links.append(link)
-        return True
-
-    def send_now(self) -> None:
-        for call, link in zip(self._exchange.calls, self._links, strict=True):
-            assert isinstance(link, LaneLink)
-            self._leg = call.leg
-            link.send_now(call.message, call.response_bytes, self._patience_s, self._deadline_s)
-
-    def receive_now(self) -> None:
-        for call, link in zip(self._exchange.calls, self._links, strict=True):
-            assert isinstance(link, LaneLink)
-            self._leg = call.leg
-            self._exchange.add_response(link.receive_now(self._patience_s, self._deadline_s))
-
-    async def send(self) -> None:
-        self._on_loop = True
-        for call in self._exchange.calls:
-            self._leg = call.leg
-            link = await self._reader._pools[call.leg.address].take(self._patience_s)
-            if link is None:
-                self._reader._plans.clear()
-            else:
-                self._links.append(link)
-            if link is None or call.rows_bytes > link.rows_bytes_max:
-                self._failed = True
-                return
-        for call, link in zip(self._exchange.calls, self._links, strict=True):
-            self._leg = call.leg
-            await link.send(call.message, call.response_bytes, self._patience_s)
-
-    async def receive(self) -> None:
-        """Receive the rows, unless sending has failed."""
-        if not self._failed:
-            for call, link in zip(self._exchange.calls, self._links, strict=True):
-                self._leg = call.leg
-                self._exchange.add_response(await link.receive(self._patience_s))
-
-    def keep_links(self) -> _Flight:
-        self._keeps_links = True
-        return self
-
-    def release(self) -> None:
-        while self._links:
-            link = self._links.pop()
-            self._reader._pools[link.address].give_back(link)
-
-    def __enter__(self) -> None:
-        self._keeps_links = False
-        self._waits_since_s = self._reader._replicas.now_s()
-
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
-        reader = self._reader
-        reader._slowest_s = max(reader._replicas.now_s() - self._waits_since_s, 0.9 * reader._slowest_s)
-        if error is not None:
-            self._failed = True
-            self._blame(error)
-        if not self._keeps_links:
-            self.release()
-        return isinstance(error, _FAILURES)
-
-    def _blame(self, error: BaseException) -> None:
-        """Avoid the server that failed. A call that timed out was cancelled while it waited for that server."""
-        silent = isinstance(error, Silent | asyncio.CancelledError)
-        if (thread := self._reader._thread) is None or not (silent or isinstance(error, _FAILURES)):
-            return
-        leg = self._leg
-        avoid = partial(self._reader._avoid, leg.address, (*leg.parts, *leg.reported)[0], silent=silent)
-        if self._on_loop:
-            avoid()
-        else:
-            self._reader._plans.clear()
-            thread.call_soon(avoid)
-
-    def result(self) -> LookupResult | None:
-        """Return the result, or None if the lookup has failed, was not confirmed, or found different versions."""
-        exchange = self._exchange
-        if self._failed:
-            return None
-        if not exchange.is_confirmed():
-            self.missed_quorum = True
-            self._reader._take_route_after(self._route)
-            return None
-        states, age_ms = exchange.states(), max(response.age_ms for response in exchange.responses)
-        found = self._reader._result(exchange.rows(), states, age_ms, self._want, self._began_s)
-        if found is None:
-            self.uneven = LookupResult((), min(state[0] for _, state in states), age_ms)
-        return found

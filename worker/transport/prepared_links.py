@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import select
-import time
-from collections.abc import Awaitable, Callable, Iterator
-from typing import Protocol, TypeAlias
+import math
+import socket
+from collections.abc import Awaitable, Callable
+from time import monotonic
+from typing import Any, Protocol, TypeAlias
 
 import numpy as np
 
@@ -48,37 +49,52 @@ class LaneLink:
         self.owes = False
         """Whether the response to the last request is incomplete."""
         self._call = call
+        # The socket blocks, so that a response takes one system call. The event loop passes MSG_DONTWAIT instead.
         self._socket = lane.connection
-        self._socket.setblocking(False)
-        self._descriptor = self._socket.fileno()
-        self._buffered: Callable[[], int] = getattr(self._socket, "pending", int)
-        """Returns whether TLS has buffered bytes, which a poll cannot see."""
-        self._poll = select.poll()
+        self._patience_s = 0.0
+        """The timeout that the socket has."""
         self._unsent: list[memoryview] = []
         self._response, self._received = _NOTHING, 0
 
-    def send_now(self, request: bytes, response_bytes: int, patience_s: float, deadline_s: float) -> None:
-        """Send a request on this thread. `response_bytes` is the size of the response, unless it is declined.
-
-        The call raises `Silent` after `patience_s` without progress, or at `deadline_s` of the monotonic clock.
-        """
-        if self._begin(request, response_bytes):
-            self._block(self._sending(), select.POLLOUT, patience_s, deadline_s)
+    def send_now(self, request: bytes, response_bytes: int, patience_s: float) -> None:
+        """Send a request on this thread. `response_bytes` is the size of the response, unless it is declined."""
+        if patience_s != self._patience_s:
+            self._set_patience(patience_s)
+        self._begin(request, response_bytes)
+        try:
+            while self._unsent:
+                lanes.advance(self._unsent, self._socket.sendmsg(self._unsent))
+        except BlockingIOError:
+            raise Silent from None
 
     def receive_now(self, patience_s: float, deadline_s: float) -> memoryview:
-        """Wait for the response on this thread."""
-        self._block(self._receiving(), select.POLLIN, patience_s, deadline_s)
+        """Wait for the response on this thread, but not beyond `deadline_s` of the monotonic clock."""
+        try:
+            while self.owes:
+                if (left_s := deadline_s - monotonic()) < patience_s:
+                    self._set_patience(left_s)
+                self._receive_some(0)
+        except BlockingIOError:
+            raise Silent from None
         return self._take_response()
 
     async def send(self, request: bytes, response_bytes: int, patience_s: float) -> None:
-        if self._begin(request, response_bytes):
-            await self._await(self._sending(), select.POLLOUT, patience_s)
+        self._begin(request, response_bytes)
+        while self._unsent:
+            try:
+                lanes.advance(self._unsent, self._socket.sendmsg(self._unsent, (), socket.MSG_DONTWAIT))
+            except BlockingIOError:
+                await self._ready(patience_s, writes=True)
 
     async def receive(self, patience_s: float) -> memoryview:
         """Wait for the response. After `Silent` or a cancellation, another call continues where this one stopped."""
         if self._unsent:
             raise lanes.LaneBroken("the request was sent only in part")
-        await self._await(self._receiving(), select.POLLIN, patience_s)
+        while self.owes:
+            try:
+                self._receive_some(socket.MSG_DONTWAIT)
+            except BlockingIOError:
+                await self._ready(patience_s, writes=False)
         return self._take_response()
 
     def close(self) -> None:
@@ -86,64 +102,41 @@ class LaneLink:
         self._socket.close()
         self._call.cancel()
 
-    def _begin(self, request: bytes, response_bytes: int) -> bool:
-        """Send as much of the request as the socket accepts, and return whether anything is left."""
+    def _set_patience(self, patience_s: float) -> None:
+        self._patience_s, limit = patience_s, lanes.timeval(max(1, math.ceil(1000 * patience_s)))
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
+        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
+
+    def _begin(self, request: bytes, response_bytes: int) -> None:
         self.owes, self._unsent = True, [memoryview(request)]
         self._response, self._received = np.empty(response_bytes, np.uint8).data, 0
-        return self._send_some()
 
-    def _send_some(self) -> bool:
-        try:
-            lanes.advance(self._unsent, self._socket.sendmsg(self._unsent))
-        except BlockingIOError:
-            return True
-        return bool(self._unsent)
+    def _receive_some(self, flags: int) -> None:
+        count = self._socket.recv_into(self._response[self._received :], 0, flags)
+        if not count:
+            raise lanes.LaneBroken("the server closed the connection")
+        self._received += count
+        if self._received >= WORD:
+            size = size_of(self._response)
+            if not self._received <= size <= len(self._response):
+                raise lanes.LaneBroken(f"a response of {size} bytes does not fit the request")
+            self.owes = self._received < size
 
     def _take_response(self) -> memoryview:
-        response, self._response, self.owes = self._response[: self._received], _NOTHING, False
-        return response
+        response, self._response = self._response, _NOTHING
+        return response[: self._received]
 
-    # --- These generators never block. They yield whenever they must wait for the socket.
-
-    def _sending(self) -> Iterator[None]:
-        yield
-        while self._send_some():
-            yield
-
-    def _receiving(self) -> Iterator[None]:
-        response = self._response
-        while self._received < WORD or self._received < size_of(response):
-            if self._received == len(response):
-                raise lanes.LaneBroken("the server's response is longer than the request allows")
-            if not self._buffered():
-                yield
-            try:
-                count = self._socket.recv_into(response[self._received :])
-            except BlockingIOError:
-                continue
-            if not count:
-                raise lanes.LaneBroken("the server closed the connection")
-            self._received += count
-
-    def _block(self, steps: Iterator[None], event: int, patience_s: float, deadline_s: float) -> None:
-        self._poll.register(self._descriptor, event)
-        for _ in steps:
-            wait_s = min(patience_s, deadline_s - time.monotonic())
-            if wait_s <= 0 or not self._poll.poll(1000 * wait_s):
+    async def _ready(self, patience_s: float, *, writes: bool) -> None:
+        loop, descriptor = asyncio.get_running_loop(), self._socket.fileno()
+        ready: asyncio.Future[bool] = loop.create_future()
+        (loop.add_writer if writes else loop.add_reader)(descriptor, _settle, ready, True)
+        timer = loop.call_later(patience_s, _settle, ready, False)
+        try:
+            if not await ready:
                 raise Silent
-
-    async def _await(self, steps: Iterator[None], event: int, patience_s: float) -> None:
-        loop, reads = asyncio.get_running_loop(), event == select.POLLIN
-        for _ in steps:
-            ready: asyncio.Future[bool] = loop.create_future()
-            (loop.add_reader if reads else loop.add_writer)(self._descriptor, _settle, ready, True)
-            timer = loop.call_later(patience_s, _settle, ready, False)
-            try:
-                if not await ready:
-                    raise Silent
-            finally:
-                timer.cancel()
-                (loop.remove_reader if reads else loop.remove_writer)(self._descriptor)
+        finally:
+            timer.cancel()
+            (loop.remove_writer if writes else loop.remove_reader)(descriptor)
 
 
 def _settle(ready: asyncio.Future[bool], value: bool) -> None:
@@ -192,6 +185,73 @@ class StreamLink:
 
 
 Link: TypeAlias = LaneLink | StreamLink
+
+
+class Links:
+    """The link to a server that reads rows, and in a quorum read the link to its witness, which receives `probe`.
+
+    The methods are those of a link, and return the responses of both. Those for the caller's thread need `on_lanes`.
+    """
+
+    def __init__(self, reader: Link, witness: Link | None, probe: bytes, probed_bytes: int) -> None:
+        self._reader: Any = reader
+        self._witness: Any = witness
+        self._probe, self._probed_bytes = probe, probed_bytes
+        self.rows_bytes_max = reader.rows_bytes_max
+        self.on_lanes = isinstance(reader, LaneLink) and not isinstance(witness, StreamLink)
+        self.waits_for = reader.address
+        """The server that these links worked on last, and that therefore caused any error."""
+
+    @property
+    def owes(self) -> bool:
+        owes: bool = self._reader.owes or (self._witness is not None and self._witness.owes)
+        return owes
+
+    def send_now(self, request: bytes, response_bytes: int, patience_s: float) -> None:
+        # The probe comes first, so that its response has usually arrived when the rows do.
+        if self._witness is not None:
+            self.waits_for = self._witness.address
+            self._witness.send_now(self._probe, self._probed_bytes, patience_s)
+        self.waits_for = self._reader.address
+        self._reader.send_now(request, response_bytes, patience_s)
+
+    def receive_now(self, patience_s: float, deadline_s: float) -> tuple[memoryview, bytes]:
+        response = self._reader.receive_now(patience_s, deadline_s)
+        if self._witness is None:
+            return response, b""
+        self.waits_for = self._witness.address
+        return response, self._whole(self._witness.receive_now(patience_s, deadline_s))
+
+    async def send(self, request: bytes, response_bytes: int, patience_s: float) -> None:
+        if self._witness is not None:
+            self.waits_for = self._witness.address
+            await self._witness.send(self._probe, self._probed_bytes, patience_s)
+        self.waits_for = self._reader.address
+        await self._reader.send(request, response_bytes, patience_s)
+
+    async def receive(self, patience_s: float) -> tuple[memoryview, bytes]:
+        response = await self._reader.receive(patience_s)
+        if self._witness is None:
+            return response, b""
+        self.waits_for = self._witness.address
+        return response, self._whole(await self._witness.receive(patience_s))
+
+    async def discard_responses(self, patience_s: float) -> None:
+        """Read the responses that an interrupted lookup has left behind."""
+        for link in (self._reader, self._witness):
+            if link is not None and link.owes:
+                await link.receive(patience_s)
+
+    def _whole(self, probed: memoryview) -> bytes:
+        if len(probed) != self._probed_bytes:
+            raise lanes.LaneBroken(f"the response to a probe has {len(probed)} bytes")
+        self.waits_for = self._reader.address  # All further checks concern the rows.
+        return probed.tobytes()
+
+    def close(self) -> None:
+        self._reader.close()
+        if self._witness is not None:
+            self._witness.close()
 
 
 async def open_link(

@@ -1,7 +1,8 @@
 """Reads rows of one model from this node's replicas, for keys in any order (T3 lookups-change-nothing).
 
 `PullService` decides whether a replica's version, clocks and consistency suffice, exactly as it does for `Lookup` and
-`Pull`. A request that needs no waiting is served by `at_once`, without a task.
+`Pull`. A request that needs no waiting is served by `at_once`, without a task. Once a part has served a model, it
+checks only what can change from one request to the next.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import field
 from functools import partial
 from typing import NamedTuple
 
@@ -48,6 +50,8 @@ class TableModel:
     blocks: int
     """The number of dense blocks, which precede the blocks that represent the parts."""
     tables: Sequence[TableSpec]
+    served: dict[int, _Served] = field(default_factory=dict, compare=False)
+    """The local parts that have passed all checks for this model."""
 
 
 class Rows(NamedTuple):
@@ -56,6 +60,15 @@ class Rows(NamedTuple):
     values: Flat
     age_ms: int
     parts: list[PartRead]
+
+
+class _Served(NamedTuple):
+    """Identifies a shard that has passed all checks. An idle connection must not keep a deleted shard in memory."""
+
+    group: GroupId
+    block: int
+    create: object
+    """The shard's record of its model, generation and placement."""
 
 
 class _Ready(NamedTuple):
@@ -89,18 +102,47 @@ class LocalRows:
             return None
         ready = []
         for part, version, edits in request.wanted:
-            wanted = _requirement(model, request, part, version)
-            found = self._puller.available(wanted, confirmed.get(wanted.group))
-            if found is None:
+            one = self._still_ready(model, request, part, version) or self._checked(
+                model, request, part, version, confirmed
+            )
+            if one is None or (edits and one.shard.edits.count < edits):
                 return None
-            ready.append(self._ready(wanted, part, *found))
-            if edits and ready[-1].shard.edits.count < edits:
-                return None
+            ready.append(one)
         # If lookups are already queued, a long update holds the lock, and waiting for it would only stall the loop.
         rows = _gather(model, request, ready, size, lock_s=0 if self._on_thread else LOCK_S)
         if isinstance(rows, Refusal):
             raise rows
         return rows
+
+    def _checked(
+        self, model: TableModel, request: Request, part: int, version: int, confirmed: Mapping[GroupId, Confirmation]
+    ) -> _Ready | None:
+        """Apply all checks to a part, and return it if it satisfies the request now. Raises `Refusal`."""
+        wanted = _requirement(model, request, part, version)
+        if (found := self._puller.available(wanted, confirmed.get(wanted.group))) is None:
+            return None
+        ready = self._ready(wanted, part, *found)
+        model.served[part] = _Served(wanted.group, wanted.blocks[0], ready.shard.info.create)
+        return ready
+
+    def _still_ready(self, model: TableModel, request: Request, part: int, version: int) -> _Ready | None:
+        """Return a part that has served this model before, if its current state satisfies the request."""
+        if (served := model.served.get(part)) is None or request.flags & LINEARIZABLE:
+            return None
+        group, block, create = served
+        hosted, replica = self._groups.hosted.get(group), self._replicas.get(group)
+        if hosted is None or replica is None or (applied := hosted.handle.readable_index()) is None:
+            return None
+        shard = hosted.machine.shards.get(model.model)
+        if shard is None or shard.info.create is not create:
+            return None
+        age_ms = self._puller.age_within(group, request.bounded_ms) if request.bounded_ms else 0
+        current = shard.block_versions[-1]
+        if age_ms is None or (request.flags & EXACT and (current.version != version or shard.asynchronous)):
+            return None
+        if not replica.serves_at_once(model.model, block, current, version, request.clocks):
+            return None
+        return _Ready(shard, current.version, age_ms, applied)
 
     async def later(
         self,
@@ -215,7 +257,7 @@ def _requirement(model: TableModel, request: Request, part: int, version: int) -
         exact=bool(request.flags & EXACT),
         linearizable=bool(request.flags & LINEARIZABLE),
         bounded_ms=request.bounded_ms,
-        min_clocks=tuple(request.clocks),
+        min_clocks=request.clocks,
     )
 
 
@@ -246,8 +288,8 @@ def _gather(
                 store.lock.release()
         if missing:
             return invalid("keys", "hashes of the requested parts", f"{missing} others")
-    parts = [
-        PartRead(one.version if version is None else version, highest, one.shard.edits.count, one.applied)
-        for one, highest in zip(ready, newest, strict=True)
-    ]
-    return Rows(values, max(one.age_ms for one in ready), parts)
+    parts, age_ms = [], 0
+    for one, highest in zip(ready, newest, strict=True):
+        parts.append(PartRead(one.version if version is None else version, highest, one.shard.edits.count, one.applied))
+        age_ms = max(age_ms, one.age_ms)
+    return Rows(values, age_ms, parts)

@@ -33,9 +33,10 @@ class Pace:
         return True
 
     def _take(self) -> None:
-        if not self._taken:
-            asyncio.get_running_loop().call_soon(self._next_iteration)
         self._taken += 1
+        # The count may span several iterations, so that a quiet server needs no callback for each lookup.
+        if self._taken == TURNS_PER_ITERATION // 2:
+            asyncio.get_running_loop().call_soon(self._next_iteration)
 
     def _next_iteration(self) -> None:
         self._taken = 0

@@ -34,7 +34,7 @@ from paramserver.server.rpc.read_budget import NoRoom, WritingRoom
 from paramserver.server.security.tokens import check_model
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import prepared
-from paramserver.wire.prepared import EXACT, LINEARIZABLE, QUORUM, Request, Response
+from paramserver.wire.prepared import EXACT, LINEARIZABLE, PROBE, QUORUM, Request
 
 FIRST_FRAME_BYTES_MAX = 64 << 10
 _NO_ROWS = memoryview(b"")
@@ -124,20 +124,18 @@ class PreparedLookups:
         """Decode a request that has just arrived. Raises `Refusal`."""
         self._arrived_s = self._now_s()
         try:
-            request = prepared.decode_request(message)
+            return prepared.decode_request(message)
         except ValueError as error:
             raise invalid("message", "a lookup", str(error)) from None
-        parts = len(self._model.groups)
-        if len(request.reported) > parts or max(request.reported, default=0) >= parts:
-            raise invalid("message", f"reports of at most {parts} parts", list(request.reported[:8]))
-        return request
 
     def respond_at_once(self, request: Request) -> list[memoryview] | None:
         """Return the buffers of the response, or None if the caller must use `respond_later`."""
-        reports = self._reports(request)
-        if not request.wanted:
-            return prepared.encode_response(Response(0, 0, (), reports, _NO_ROWS))
-        if request.flags & LINEARIZABLE or self._unapplied(request, reports):
+        if request.flags & PROBE:
+            return prepared.encode_response(0, 0, self._reports(request), _NO_ROWS)
+        if request.flags & LINEARIZABLE:
+            return None
+        reports = self._reports(request) if request.flags & QUORUM else []
+        if reports and self._unapplied(reports):
             return None
         try:
             rows = self._service.rows.at_once(self._model, request)
@@ -161,11 +159,12 @@ class PreparedLookups:
     async def _waited_for(
         self, request: Request, rows_bytes_max: int, reserved: contextlib.AsyncExitStack
     ) -> list[memoryview]:
-        service, reports = self._service, self._reports(request)
+        service = self._service
+        reports = self._reports(request) if request.flags & QUORUM else []
         try:
             if rows_bytes(self._model, request) > rows_bytes_max:
                 return self._declined(request, Reason.TOO_LARGE)
-            for group, index in self._unapplied(request, reports):
+            for group, index in self._unapplied(reports):
                 if (hosted := service.groups.hosted.get(group)) is not None:
                     await result_of(partial(hosted.handle.when_applied, index))
             rows = await service.rows.later(
@@ -178,13 +177,13 @@ class PreparedLookups:
         return self._served(request, rows, reports)
 
     def _reports(self, request: Request) -> list[ReplicaReport]:
-        reports = []
-        for part in request.reported:
-            hosted = self._service.groups.hosted.get(self._model.groups[part])
+        groups, reports = self._model.groups, []
+        for part, _, _ in request.wanted:
+            hosted = self._service.groups.hosted.get(groups[part]) if part < len(groups) else None
             reports.append(NO_REPORT if hosted is None else hosted.handle.read_report())
         return reports
 
-    def _unapplied(self, request: Request, reports: list[ReplicaReport]) -> list[tuple[GroupId, int]]:
+    def _unapplied(self, reports: list[ReplicaReport]) -> list[tuple[GroupId, int]]:
         """Return the group and the commit index of each leader that has yet to apply that index.
 
         Rows that a leader reads afterwards pass the client's check of the quorum, even while pushes arrive.
@@ -201,7 +200,7 @@ class PreparedLookups:
         load.stream(self._model.groups[request.wanted[0][0]], self._model.model).pulled(len(data))
         confirmed = request.bounded_ms or request.flags & (LINEARIZABLE | QUORUM)
         load.reads.served(self._labels_of(request), self._now_s() - self._arrived_s, rows.age_ms if confirmed else None)
-        return prepared.encode_response(Response(crc32c(data), rows.age_ms, rows.parts, reports, data))
+        return prepared.encode_response(crc32c(data), rows.age_ms, [*rows.parts, *reports], data)
 
     def _declined(self, request: Request, reason: Reason) -> list[memoryview]:
         self._service.load.reads.rejected(self._labels_of(request), reason)

@@ -113,9 +113,12 @@ class PreparedLane:
             self._end()
 
     def _send_some(self, buffers: list[memoryview]) -> bool:
-        """Send up to one piece without waiting, and remove it from `buffers`. Return whether anything is left."""
+        """Send up to one piece without waiting, and remove it from `buffers`. Return whether anything is left.
+
+        Only the last buffer can be large.
+        """
         try:
-            lanes.advance(buffers, self._socket.sendmsg([one[:PIECE_BYTES] for one in buffers]))
+            lanes.advance(buffers, self._socket.sendmsg([*buffers[:-1], buffers[-1][:PIECE_BYTES]]))
         except BlockingIOError:
             return True
         return bool(buffers)

@@ -152,17 +152,13 @@ class PullService:
 
     def available(self, wanted: PullRequirement, confirmed: Confirmation | None) -> tuple[int, int] | None:
         """Return the version and the age of the first block, if `frames` would yield it without waiting."""
-        age_ms = 0
-        if wanted.unconfirmed:
+        age_ms: int | None = 0
+        if wanted.bounded_ms:
+            age_ms = self.age_within(wanted.group, wanted.bounded_ms)
+        elif wanted.linearizable:
+            age_ms = confirmed.age_ms if confirmed and self._freshness.holds(wanted.group, confirmed) else None
+        if age_ms is None or wanted.unconfirmed:
             return None
-        if wanted.linearizable or wanted.bounded_ms:
-            if wanted.bounded_ms:
-                confirmed = self._freshness.last(wanted.group)
-            if confirmed is None or (wanted.linearizable and not self._freshness.holds(wanted.group, confirmed)):
-                return None
-            age_ms = confirmed.age_ms
-            if 0 < wanted.bounded_ms < age_ms:
-                return None
         try:
             found = self._replica(wanted.group).read(wanted.of(wanted.blocks[0]), _nothing)
         except Refusal:
@@ -171,6 +167,14 @@ class PullService:
             return found.version, age_ms
         found.cancel()
         return None
+
+    def age_within(self, group: GroupId, bounded_ms: int) -> int | None:
+        """Return the age of the replica's state, or None if it needs a new confirmation to satisfy the limit."""
+        confirmed = self._freshness.last(group)
+        if confirmed is None:
+            return None
+        age_ms = confirmed.age_ms
+        return age_ms if age_ms <= bounded_ms else None
 
     def _replica(self, group: GroupId) -> ShardLeader:
         replica = self._leaders.get(group)

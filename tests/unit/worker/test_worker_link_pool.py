@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from paramserver.worker.tables.link_pool import LATE_S, LINKS_MAX, LinkPool
+from paramserver.worker.tables.plans import Servers
 from paramserver.worker.transport.prepared_links import Silent
 from tests.unit import skipping
 
@@ -13,8 +14,13 @@ PATIENCE_S = 1000
 
 
 class Link:
+    address, rows_bytes_max = "server", 1
+
     def __init__(self, server):
         self.server, self.owes = server, False
+
+    async def send(self, *_):
+        self.owes = True
 
     async def receive(self, patience_s):
         try:
@@ -29,12 +35,13 @@ class Link:
 
 class Server:
     def __init__(self, *, offer=True):
-        self.pool = LinkPool(SimpleNamespace(call_soon=asyncio.get_running_loop().call_soon), self.open)
+        thread = SimpleNamespace(call_soon=asyncio.get_running_loop().call_soon)
+        self.pool = LinkPool(thread, Servers("server", "", (0,)), self.open)
         self.offer, self.opened, self.closed = offer, 0, 0
         self.responds = asyncio.Event()
         self.responds.set()
 
-    async def open(self):
+    async def open(self, _address):
         self.opened += 1
         await self.responds.wait()
         return Link(self) if self.offer else None
@@ -74,7 +81,6 @@ def test_lookups_do_not_wait_for_a_server_that_offers_no_link():
         assert await asyncio.gather(server.take(), server.take()) == [None, None]
         assert await server.take() is None
         assert asyncio.get_running_loop().time() - began_s < PATIENCE_S
-        assert server.pool.unavailable
         assert server.opened == 1
 
     skipping.run(main())
@@ -99,7 +105,7 @@ def test_a_link_is_reused_only_after_its_late_response(late_s, closed):
     async def main():
         server = Server()
         abandoned = await server.take()
-        abandoned.owes = True
+        await abandoned.send(b"", 0, PATIENCE_S)
         server.responds.clear()
         server.pool.give_back(abandoned)
         await asyncio.sleep(late_s)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -143,4 +144,9 @@ def wanted(version: int | None, min_version: int | None, consistency: Consistenc
         return None if version is None else PullTarget(version)
     if version is not None:
         raise InvalidArgument(f"both version and {'consistency' if min_version is None else 'min_version'}", "pass one")
-    return PullTarget(None, min_version or 0, consistency or ANY)
+    return _at_least(min_version or 0, consistency or ANY)
+
+
+@lru_cache(maxsize=64)
+def _at_least(min_version: int, consistency: Consistency) -> PullTarget:
+    return PullTarget(None, min_version, consistency)

@@ -54,7 +54,6 @@ class DirectRows:
                 flags=0 if request.bounded_ms else LINEARIZABLE,
                 bounded_ms=request.bounded_ms,
                 wanted=[(part, progress.version, 0) for part in range(len(model.groups))],
-                reported=(),
                 clocks=(),
                 keys=[(position, hashed(keys)) for position, keys in read.keys],
             )

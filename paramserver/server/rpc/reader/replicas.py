@@ -170,7 +170,7 @@ class Replicas:
         part = wanted.model.groups.index(need.group)
         for piece in pieces:
             assert piece.hashes is not None
-            request = Request(flags, need.bounded_ms, [(part, need.version, 0)], (), (), list(piece.hashes.items()))
+            request = Request(flags, need.bounded_ms, [(part, need.version, 0)], (), list(piece.hashes.items()))
             try:
                 async with asyncio.timeout(wanted.timeout_s):
                     rows = await self._rows.later(wanted.model.tables, request, reserve=_already_reserved)

@@ -20,7 +20,7 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.numerics.codecs import Codec
 from paramserver.server.shard.machine.encodings import Encodings
 from paramserver.server.shard.machine.machine import ShardMachine
-from paramserver.server.shard.machine.state import PinnedBlock, Shard
+from paramserver.server.shard.machine.state import BlockVersion, PinnedBlock, Shard
 from paramserver.server.shard.options import LeaderOptions
 
 SERVED_KEPT = 8
@@ -112,8 +112,8 @@ class ShardReads:
             return "this replica has served no later version"
         return f"this replica has since served {sum(pulls.values())} pulls with versions {min(pulls)} to {max(pulls)}"
 
-    def _note_served(self, want: BlockRead, version: int) -> None:
-        pulls = self._served.setdefault((want.model, want.block), {})
+    def note_served(self, model: int, block: int, version: int) -> None:
+        pulls = self._served.setdefault((model, block), {})
         pulls[version] = pulls.get(version, 0) + 1
         if len(pulls) > SERVED_KEPT:
             del pulls[min(pulls)]
@@ -155,10 +155,10 @@ class ShardReads:
                     received=str(want.version),
                     version=block.version,
                 )
-            self._note_served(want, want.version)
+            self.note_served(want.model, want.block, want.version)
             return Value(want.version, kept)
         if want.min_version is not None and want.min_version <= block.version and block.encodings is not None:
-            self._note_served(want, block.version)
+            self.note_served(want.model, want.block, block.version)
             return Value(block.version, block.encodings)
         return self._wait(
             want, want.version if want.version is not None else want.min_version or 0, block.version, wake
@@ -197,10 +197,9 @@ class ShardReads:
             if before is None or before != after or before.number != want.pin or kept is None:
                 raise Refusal(Reason.GONE, f"block {want.block}: this replica does not have pin {want.pin}")
             return _part_of(shard, kept, want.part)
-        reached = want.min_version <= block.version and all(map(operator.le, want.min_clocks, block.clocks))
-        if not reached or block.encodings is None:
+        if not has_reached(block, want.min_version, want.min_clocks) or block.encodings is None:
             return self._wait(want, max(want.min_version, block.version + 1), block.version, wake)
-        self._note_served(want, block.version)
+        self.note_served(want.model, want.block, block.version)
         return Value(block.version, block.encodings, clocks=block.clocks)
 
     def _find(self, want: BlockRead, *, certain: bool) -> tuple[Shard, int]:
@@ -272,6 +271,13 @@ class ShardReads:
         self._waiters.clear()
         self.waiting = 0
         return due
+
+
+def has_reached(block: BlockVersion, min_version: int, min_clocks: tuple[int, ...]) -> bool:
+    """Return whether a block has at least this version and, if clocks are given, that many pushes of each rank."""
+    if block.version < min_version:
+        return False
+    return not min_clocks or (len(min_clocks) == len(block.clocks) and all(map(operator.le, min_clocks, block.clocks)))
 
 
 def unknown_model(group: int, model: int, generation: int, *, field: str = "model") -> Refusal:

@@ -47,6 +47,7 @@ from paramserver.wire.protos import RankView
 from paramserver.wire.table_frames import Bytes, joined, unpack, unpack_pieces
 
 _COUNT = struct.Struct("<I")
+_NO_EDITS = Edits()
 EDITS_KEPT = 1024
 """A shard recognizes a repeated edit until this many other edits have followed it."""
 _WARNINGS_MAX = 3
@@ -132,7 +133,7 @@ class TableShard(Shard):
 
     @property
     def edits(self) -> Edits:
-        return self.info.create.edits or Edits()
+        return self.info.create.edits or _NO_EDITS
 
     def edit_rows(self, command: EditRows) -> None:
         """Apply an edit unless it is a repetition (T8 edits-once). Raises `MalformedCommand` before any change."""
