@@ -33,6 +33,7 @@ class Kind(Enum):
     FREEZE_SERVER = auto()
     CUT_OFF_SERVER = auto()
     RESTART_ALL = auto()
+    LOSE_MAJORITY = auto()
     WIPE_DISK = auto()
     SNAPSHOT = auto()
     DRAIN = auto()
@@ -117,7 +118,7 @@ THEMES = (
     (Kind.CUT_OFF_SERVER, Kind.CUT_POWER, Kind.SNAPSHOT),
     (Kind.CUT_OFF_SERVER, Kind.WIPE_DISK, Kind.SNAPSHOT),
     (Kind.CUT_OFF_SERVER, Kind.DRAIN),
-    (Kind.RESTART_ALL,),
+    (Kind.RESTART_ALL, Kind.RESTART_ALL, Kind.LOSE_MAJORITY),
     (Kind.BACK_UP, Kind.SAVE, Kind.RESTORE),
     (Kind.BACK_UP, Kind.SAVE, Kind.OVERFLOW_ROW),
     (Kind.GROW, Kind.DIVIDE, Kind.CHANGE_L1),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import random
 from typing import Any
 
 import paramserver
@@ -27,6 +28,7 @@ OPTIONS: dict[Level, dict[str, Any]] = {
 }
 WITHOUT_LEADER = (Level.STALE, Level.ANY)
 """Any replica can serve these reads, so they need no election."""
+WITHOUT_MAJORITY_S, OPENING_S = 3.0, 2.5
 PAUSE_S_MIN, PAUSE_S_MAX = 0.03, 0.4
 OUTAGE_S_MAX = 1.5
 """How long such reads may fail while only one server is impaired. A replica may first have to learn of a commit."""
@@ -59,6 +61,27 @@ def promised_age_ms(name: str, level: Level, stated_ms: float) -> float:
     if level is not Level.DEFAULT and stated_ms > OPTIONS[level]["consistency"].bounded_ms:
         raise Violated(f"a read exceeds its limit: {name} asked for {level.value}, and got an age of {stated_ms} ms")
     return stated_ms
+
+
+def open_without_majority(stage: Stage, servers: Servers, source: random.Random) -> None:
+    """Kill all servers but one. A new reader must then get rows from it, if it accepts stale ones."""
+    survivor, began_s = servers.kill_all_but_one(source, WITHOUT_MAJORITY_S), stage.now_s
+    if survivor is None:
+        return
+
+    def run() -> None:
+        try:
+            with stage.client("a new reader") as client:
+                model = client.model(counter.NAME, timeout=OPENING_S)
+                read(stage, model, client.name, Level.ANY, dense=False, timeout_s=OPENING_S)
+            stage.reach("models opened without a majority")
+        except (DeadlineExceeded, Unavailable) as error:
+            if servers.was_sound(survivor, began_s):
+                raise Violated(f"a new reader fails: server {survivor.node} has every group, but {error}") from None
+            stage.waive("opening without a majority, because the last server was impaired")
+
+    stage.tell("a new reader starts")
+    stage.begin("a new reader", run)
 
 
 class ReaderProcess:

@@ -13,6 +13,7 @@ import traceback
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from paramserver.consensus.simulation.case import Case
@@ -43,7 +44,7 @@ ONLINE_STATES = (
     *("models in several groups", "interrupted pushes repeated", "bad batches rejected", "reads that fail"),
     *("log tails lost", "disks wiped", "snapshots sent", "drains accepted", "rows edited", "rates set"),
     *("checkpoints saved", "backups verified", "copies restored", "tables grown", "models divided", "changes applied"),
-    "jobs resized",
+    *("jobs resized", "models opened without a majority"),
 )
 """The counters that a sweep must reach."""
 
@@ -165,6 +166,7 @@ class _Act:
             Kind.FREEZE_SERVER: servers.freeze,
             Kind.CUT_OFF_SERVER: servers.cut_off,
             Kind.RESTART_ALL: servers.restart_all,
+            Kind.LOSE_MAJORITY: partial(readers.open_without_majority, self._stage, servers),
             Kind.WIPE_DISK: servers.wipe_disk,
             Kind.SNAPSHOT: servers.snapshot,
             Kind.DRAIN: operators.drain,

@@ -17,23 +17,26 @@ RECOVERY_S = 1.5
 class Servers:
     def __init__(self, stage: Stage) -> None:
         self._stage, self._world, self._fleet = stage, stage.world, stage.fleet
-        self._faults: list[tuple[Machine, float, float]] = []
-        """The machine, the start and the end of each fault."""
+        self._faults: list[tuple[Machine, float]] = []
+        """The machine and the end of each fault."""
         self._has_lost_data = False
         """Whether a server has lost data since the cluster was last seen healthy."""
 
     def are_calm(self) -> bool:
-        return all(end_s < self._stage.now_s for _, _, end_s in self._faults)
+        return all(end_s < self._stage.now_s for _, end_s in self._faults)
 
     def had_one_fault_at_most(self, since_s: float) -> bool:
         """Return whether two of each group's three replicas have been sound since that time."""
-        impaired = {machine for machine, _, end_s in self._faults if end_s + RECOVERY_S > since_s}
+        impaired = {machine for machine, end_s in self._faults if end_s + RECOVERY_S > since_s}
         return len(impaired) <= (1 if len(self._world.nodes) >= FOUNDERS else 0)
+
+    def was_sound(self, machine: Machine, since_s: float) -> bool:
+        return all(end_s + RECOVERY_S < since_s for one, end_s in self._faults if one is machine)
 
     def _victim(self, source: random.Random) -> Machine | None:
         """Choose a server without a fault. Half of the time, it is the leader of a data group."""
         now_s = self._stage.now_s
-        busy = {machine for machine, _, end_s in self._faults if end_s >= now_s}
+        busy = {machine for machine, end_s in self._faults if end_s >= now_s}
         sound = [machine for machine in self._world.nodes.values() if machine.running and machine not in busy]
         leader = self._world.leader(source.choice(self._world.groups[1:]))
         leading = [machine for machine in sound if machine.server is leader]
@@ -43,7 +46,7 @@ class Servers:
     def _impair(self, machine: Machine, what: str, seconds: float, repair: Callable[[], None]) -> None:
         stage = self._stage
         stage.tell(f"server {machine.node} {what} for {seconds} s")
-        self._faults.append((machine, stage.now_s, stage.now_s + seconds))
+        self._faults.append((machine, stage.now_s + seconds))
 
         def end() -> None:
             stage.stirred_s = stage.now_s
@@ -81,7 +84,7 @@ class Servers:
             self._impair(machine, "loses its disk, and stays down", source.choice((0.05, 0.6)), machine.start)
             machine.kill("the story")
             machine.mount()
-            self._faults.append((machine, self._stage.now_s, self._stage.now_s + DURATIONS_S[-1]))
+            self._faults.append((machine, self._stage.now_s + DURATIONS_S[-1]))
             self._stage.reach("disks wiped")
 
     def freeze(self, source: random.Random) -> None:
@@ -103,6 +106,19 @@ class Servers:
             if machine.running:
                 self._impair(machine, "is killed with all others", source.choice((0.05, 0.2, 0.6)), machine.start)
                 machine.kill("the story")
+
+    def kill_all_but_one(self, source: random.Random, seconds: float) -> Machine | None:
+        """Spare a server that has a replica of every group, and return it."""
+        world = self._world
+        complete = [machine for machine in world.nodes.values() if len(machine.handles) == len(world.groups)]
+        if not complete:
+            return None
+        survivor = source.choice(complete)
+        for machine in world.nodes.values():
+            if machine.running and machine is not survivor:
+                self._impair(machine, "is killed with the majority", seconds, machine.start)
+                machine.kill("the story")
+        return survivor
 
     def snapshot(self, _source: random.Random) -> None:
         """Compact the logs, so that a replica that lags needs a snapshot."""
