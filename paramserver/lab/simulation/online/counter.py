@@ -1,8 +1,8 @@
 """The model of a story, which counts a stream.
 
-An event has its own row in `SEEN` and `SUMS`, and its own element in `DENSE`. Its gradient there is -1, so a value is
-the learning rate of the one push that counted it. All rates are powers of four. The sum of two or three rates is not,
-so a value also shows whether its event was counted again.
+An event has its own row in the tables `SEEN` and `SUMS`, and in the tensor `DENSE`. Its gradient there is -1, so a
+value is the learning rate of the one push that counted it. All rates are powers of four. The sum of two or three rates
+is not, so a value also shows whether its event was counted again.
 """
 
 from __future__ import annotations
@@ -30,12 +30,13 @@ SCORE_KEYS = 5
 NEARLY_FULL, HUGE = 3.39e38, 2e18
 """FTRL's sum of squares starts at the first value, so that one gradient of the second overflows it."""
 SMALL_ROWS, LARGE_ROWS = 1000, 1 << 23
+DENSE_SHAPE, SMALL_BLOCK_BYTES = (len(KEYS), 4), 4096
 MODES = {"asp": paramserver.asp(), "ssp": paramserver.ssp(1), "bsp": paramserver.bsp()}
 
 
 def declaration(story: Story) -> dict[str, Any]:
     """Return the arguments of `Client.model` that create the model."""
-    rows = LARGE_ROWS if story.is_large else SMALL_ROWS
+    rows = LARGE_ROWS if story.is_spread else SMALL_ROWS
     scores = paramserver.ftrl(1.0, initial_accumulator_value=NEARLY_FULL)
     tables = {
         SEEN: paramserver.table(WIDTHS[SEEN], paramserver.sgd(1.0), max_rows=rows, init_scale=0, buckets=4),
@@ -44,7 +45,9 @@ def declaration(story: Story) -> dict[str, Any]:
     }
     arguments = {"tables": tables, "mode": MODES[story.mode], "ranks": story.ranks, "reduction": Reduction.SUM}
     if story.has_dense:
-        arguments |= {"initial": {DENSE: np.zeros(len(KEYS), np.float32)}, "optimizer": paramserver.sgd(1.0)}
+        arguments |= {"initial": {DENSE: np.zeros(DENSE_SHAPE, np.float32)}, "optimizer": paramserver.sgd(1.0)}
+    if story.has_dense and story.is_spread:
+        arguments["block_bytes"] = SMALL_BLOCK_BYTES
     return arguments
 
 
@@ -77,7 +80,7 @@ def gradients(spec: ModelSpec, stream: Stream, events: Sequence[int]) -> dict[st
     rows[SCORES] = (keys % SCORE_KEYS, scores.reshape(-1, 1))
     if not spec.tensors:
         return {"rows": rows}
-    dense = np.zeros(len(KEYS), np.float32)
+    dense = np.zeros(DENSE_SHAPE, np.float32)
     dense[keys] = -1
     return {"rows": rows, "gradients": {DENSE: dense}}
 

@@ -15,8 +15,10 @@ PAUSES_S = (0, 0.05, 0.05, 0.2, 0.2, 0.5, 1, 1.5)
 """The time between two events."""
 WITH_READERS = 0.75
 """The share of stories with readers. The others are cheaper, and a fault of the readers hides nothing in them."""
-WITH_IMPATIENT_READERS = 0.3
-"""The share of stories with frozen servers whose readers only test the failover."""
+WITH_SPECIAL_READERS = 0.3
+"""The share of stories whose readers all test the failover from a frozen server, or quorum reads in a partition."""
+KEEP_BYTES = 256
+"""How much of its log a leader keeps for a follower that lags. A few pushes exceed it."""
 COPIES_MAX = 2
 """The limit for a story's checkpoints and backups, each of which needs a new cluster."""
 
@@ -91,8 +93,8 @@ class Story:
     """Whether the workers use `Model.stream` from the start."""
     has_dense: bool = False
     """Whether the model has a dense tensor besides its tables."""
-    is_large: bool = False
-    """Whether the tables have room for so many rows that the servers spread them over several data groups."""
+    is_spread: bool = False
+    """Whether the model has many rows and several dense blocks, so that the servers may use several data groups."""
     is_replicated: bool = False
     """Whether the servers have durability `replicated`, so that a power cut loses the tail of a log."""
 
@@ -100,7 +102,7 @@ class Story:
         traits = {
             "model.stream": self.uses_stream,
             "a dense tensor": self.has_dense,
-            "large tables": self.is_large,
+            "many rows and small blocks": self.is_spread,
             "durability replicated": self.is_replicated,
         }
         parts = [f"mode {self.mode}", f"ranks={self.ranks}", *(name for name, holds in traits.items() if holds)]
@@ -135,7 +137,9 @@ def draw_online_case(seed: int, *, nodes: int | None = None) -> Case:
     source = stream(seed, "online case")
     count, groups = source.choice((3, 3, 4)), source.choice((1, 2, 2, 3))
     profile = Profile(delay_us=(MS, 8 * MS), sync_us=source.choice(((MS, 4 * MS), (MS, 20 * MS))))
-    return replace(draw_unattended_case(seed), nodes=nodes or count, groups=groups, profile=profile)
+    case = draw_unattended_case(seed)
+    options = replace(case.options, runtime=replace(case.options.runtime, keep_bytes_max=KEEP_BYTES))
+    return replace(case, nodes=nodes or count, groups=groups, profile=profile, options=options)
 
 
 def draw_story(seed: int) -> Story:
@@ -147,8 +151,8 @@ def draw_story(seed: int) -> Story:
         mode=source.choice(("asp", "asp", "ssp", "bsp")),
         ranks=source.choice((1, 2, 2, 3)),
         uses_stream=source.random() < 0.4,
-        has_dense=source.random() < 0.5,
-        is_large=source.random() < 0.6,
+        has_dense=source.random() < 0.6,
+        is_spread=source.random() < 0.6,
         is_replicated=Kind.CUT_POWER in kinds and source.random() < 0.7,
     )
 
@@ -166,8 +170,10 @@ def _draw_readers(source: random.Random, kinds: list[Kind]) -> tuple[Reader, ...
     chance = source.random()
     if chance > WITH_READERS:
         return ()
-    if chance < WITH_IMPATIENT_READERS and Kind.FREEZE_SERVER in kinds:
+    if chance < WITH_SPECIAL_READERS and Kind.FREEZE_SERVER in kinds:
         return Reader((Level.STALE,), 0.1), Reader((Level.STALE,), 0.3)
     strict = Reader((Level.LINEARIZABLE,), source.choice((0.3, 2)))
+    if chance < WITH_SPECIAL_READERS and Kind.CUT_OFF_SERVER in kinds:
+        return strict, Reader(strict.levels, 0.1), Reader(strict.levels, 0.3)
     choices = [*((level,) for level in Level), tuple(Level)]
     return strict, *(Reader(levels, source.choice((0.1, 0.3, 2))) for levels in source.sample(choices, 2))

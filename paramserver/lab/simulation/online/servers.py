@@ -54,6 +54,13 @@ class Servers:
 
         stage.after(seconds, end)
 
+    def _isolate(self, machine: Machine, seconds: float) -> None:
+        """Cut a server's links to the other servers. The clients still reach it."""
+        network, others = self._world.network, [node for node in self._world.nodes if node != machine.node]
+        links = [link for node in others for link in ((machine.node, node), (node, machine.node))]
+        self._impair(machine, "is cut off from its peers", seconds, lambda: network.heal(links))
+        network.cut(links)
+
     def _may_lose_data(self) -> bool:
         """Allow one server to lose data. Allow the next only after the cluster has restored all its replicas."""
         if len(self._world.nodes) < FOUNDERS:
@@ -75,6 +82,8 @@ class Servers:
         if machine and (not self._stage.story.is_replicated or self._may_lose_data()):
             self._impair(machine, "loses power", source.choice((0.05, 0.05, 0.6, 1.5)), machine.start)
             machine.cut_power("the story")
+            if source.random() < 0.3:  # Clients then meet the server before it has recovered what it lost.
+                self._isolate(machine, source.choice(DURATIONS_S))
             if self._stage.story.is_replicated:
                 self._stage.reach("log tails lost")
 
@@ -93,13 +102,8 @@ class Servers:
             machine.pause()
 
     def cut_off(self, source: random.Random) -> None:
-        """Cut a server's links to the other servers. The clients still reach it."""
         if machine := self._victim(source):
-            others = [node for node in self._world.nodes if node != machine.node]
-            links = [link for node in others for link in ((machine.node, node), (node, machine.node))]
-            network = self._world.network
-            self._impair(machine, "is cut off from its peers", source.choice(DURATIONS_S), lambda: network.heal(links))
-            network.cut(links)
+            self._isolate(machine, source.choice(DURATIONS_S))
 
     def restart_all(self, source: random.Random) -> None:
         for machine in self._world.nodes.values():

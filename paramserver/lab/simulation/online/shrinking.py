@@ -46,7 +46,7 @@ def _simpler(story: Story) -> Iterator[Story]:
         replace(story, ranks=1),
         replace(story, uses_stream=False),
         replace(story, has_dense=False),
-        replace(story, is_large=False),
+        replace(story, is_spread=False),
         replace(story, is_replicated=False),
     )
     yield from (one for one in plainer if one != story)
