@@ -10,6 +10,7 @@ import pytest
 import paramserver
 from paramserver import Change, errors
 from paramserver.lab.simulation.unattended.programs import sleep
+from tests.process.online_helpers import COMPAT
 from tests.sampling import sample
 from tests.simulation.counted_events import COLUMNS, MemorySource, counter, miscounted, push, train
 
@@ -102,6 +103,15 @@ def test_a_resize_waits_for_old_workers_and_fences_frozen_ones(cluster, client):
     old.thaw()
     with pytest.raises((errors.RankTaken, errors.NotFound, errors.FailedPrecondition)):
         push(model, batch).result()
+    assert miscounted(client, source) == []
+
+
+def test_stored_offsets_are_continued(cluster, client):
+    """Rank 1 had read its partition and rank 2 had left half a batch, when the model went from three ranks to one."""
+    client.load(COMPAT / "checkpoint-stream.npz")
+    source = MemorySource(6, 6, 6)
+    (batches,) = finish(cluster, source, 1, MODES["asp"])
+    assert [one.offsets for one in batches] == [{2: range(4)}, {0: range(6), 2: range(4, 6)}]
     assert miscounted(client, source) == []
 
 

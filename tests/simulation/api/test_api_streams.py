@@ -194,6 +194,16 @@ def test_a_source_that_is_down_truncated_or_another_one_is_an_error(client):
         train(model, MemorySource(9, name="other"))
 
 
+def test_a_source_that_breaks_the_protocol_is_rejected(client):
+    source, model = MemorySource(3), counter(client)
+    source.read = lambda *_: {0: ([0, 1, 2], 2)}
+    with pytest.raises(errors.InvalidArgument, match="must return the offset after its last event"):
+        train(model, source)
+    source.logs = {np.int64(0): [0]}
+    with pytest.raises(errors.InvalidArgument, match="expected a Python int or str"):
+        train(model, source)
+
+
 def test_offsets_without_events_are_passed(client):
     source, model = MemorySource(3), counter(client)
     train(model, source)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Mapping
+from typing import Any
 
 from paramserver.model.spec import Mode
 from paramserver.worker.api.model.handle import Handle
@@ -23,6 +25,21 @@ def check_options(source: object, batch_size: int, max_wait: float) -> None:
         raise InvalidArgument(f"batch_size={batch_size!r}", "expected a positive integer")
     if isinstance(max_wait, bool) or not isinstance(max_wait, int | float) or not 0 < max_wait <= WAIT_S_MAX:
         raise InvalidArgument(f"max_wait={max_wait!r}", f"expected seconds, above 0 and at most {WAIT_S_MAX}")
+
+
+def check_partitions(source: str, ranges: Mapping[Any, Any]) -> None:
+    """Reject a list of partitions that a position could not store."""
+    for partition, kept in ranges.items():
+        if type(partition) not in (int, str) or not isinstance(kept, range) or kept.start < 0:
+            cause = f"source {source!r} lists the partition {partition!r} with {kept!r}"
+            raise InvalidArgument(cause, "expected a Python int or str, with a range of offsets that are not negative")
+
+
+def check_advance(name: str, start: int | None, offset: int, events: int) -> None:
+    """Reject a read after which a restart would repeat its events."""
+    if start is None or offset < start + events:
+        cause = f"{name} was read from offset {start}, and returned {events} events and the offset {offset}"
+        raise InvalidArgument(cause, "a source must return the offset after its last event, for requested partitions")
 
 
 def check_ranks(handle: Handle) -> int:

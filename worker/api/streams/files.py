@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 import os
@@ -50,7 +51,8 @@ class FileSource:
                     cause = f"the files {paths[partition]} and {path} are both partition {partition!r}"
                     raise InvalidArgument(cause, "pass a pattern that selects only one of them")
             self._paths = self._paths | paths
-            return {partition: range(_end_of_lines(path)) for partition, path in paths.items()}
+            ends = {partition: _end_of_lines(path) for partition, path in paths.items()}
+            return {partition: range(end) for partition, end in ends.items() if end is not None}
         except OSError as error:
             raise _unreadable(error) from error
 
@@ -98,16 +100,17 @@ class FileSource:
         return lines, offset
 
 
-def _end_of_lines(path: Path) -> int:
-    """Return the offset after a file's last newline."""
-    with path.open("rb") as file:
+def _end_of_lines(path: Path) -> int | None:
+    """Return the offset after a file's last newline, or None if the file was just deleted."""
+    with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
         end = file.seek(0, os.SEEK_END)
         while end:
             start = file.seek(max(0, end - TAIL_BYTES))
             if (at := file.read(end - start).rfind(b"\n")) >= 0:
                 return start + at + 1
             end = start
-    return 0
+        return 0
+    return None
 
 
 def _unreadable(error: OSError) -> Unavailable:

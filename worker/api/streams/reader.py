@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from paramserver.wire.offsets import Offsets, Partition, Progress, highest, in_order
+from paramserver.worker.api.streams.checks import check_advance, check_partitions
 from paramserver.worker.api.streams.source import Source
 from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.errors import Gone
@@ -158,8 +159,9 @@ class BatchReader:
 
         found = await run_in_thread(read) if starts else {}
         for partition, (values, offset) in found.items():
+            check_advance(self._name(partition), starts.get(partition), offset, len(values))
             events.setdefault(partition, []).extend(values)
-            offsets[partition] = offset
+            offsets[partition] = int(offset)
         return any(offsets[one] != starts[one] for one in found)
 
     async def _recover(self, error: Gone) -> None:
@@ -175,6 +177,7 @@ class BatchReader:
     async def _list(self) -> None:
         began_s = asyncio.get_running_loop().time()
         ranges = await run_in_thread(self._source.partitions)
+        check_partitions(self._source.name, ranges)
         if began_s >= self._listed_s:  # A slow response in the background must not replace a newer one.
             self._ranges, self._listed_s = ranges, began_s
 
