@@ -144,3 +144,8 @@ def test_kafka_rejects_properties_that_would_lose_events(kafka):
         KafkaSource(kafka.brokers, "clicks", config={"auto.offset.reset": "latest"})
     with pytest.raises(errors.InvalidArgument, match="No such configuration property"):
         KafkaSource(kafka.brokers, "clicks", config={"misspelled": 1}).partitions()
+
+
+def test_kafka_does_not_create_a_misspelled_topic(kafka):
+    with pytest.raises(errors.NotFound, match="no topic 'cliks'"):
+        KafkaSource(kafka.brokers, "cliks").partitions()
