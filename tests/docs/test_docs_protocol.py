@@ -43,6 +43,11 @@ def test_the_json_of_a_table_has_the_documented_keys():
         assert fields.items() <= json.loads(table.to_json()).items()
 
 
+@pytest.mark.parametrize("vector", VECTORS["strings"])
+def test_the_keys_of_strings(vector):
+    assert paramserver.hash_keys(vector["string"]) == int(vector["key"])
+
+
 @pytest.mark.parametrize("vector", VECTORS["parts"])
 def test_hashes_and_parts(vector):
     hashes = keys.hashed(np.array([vector["key"]]))
