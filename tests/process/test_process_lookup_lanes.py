@@ -13,9 +13,13 @@ from paramserver.admin import certificates
 from paramserver.admin.status import reached
 from paramserver.lab.chaos import asynchronous
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
+from paramserver.numerics.tables.keys import hashed
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire import prepared
 from paramserver.wire.prepared import PROBE, decode_request
 from paramserver.worker.tables import prepared_lookups
 from paramserver.worker.tables.lookup import RowReader
+from paramserver.worker.transport.channels import GrpcNetwork
 from paramserver.worker.transport.prepared_links import LaneLink
 from tests.process import tls_helpers
 from tests.process.small import SMALL
@@ -181,6 +185,51 @@ def test_asynchronous_workers_share_entries_and_count_exactly(cluster, client):
     with ThreadPoolExecutor(ranks) as threads:
         assert {one for problems in threads.map(work, range(ranks)) for one in problems} == {""}
     assert sum(node.counters.get("push_batches", 0) for node in reached(cluster.statuses()))
+
+
+def test_a_lane_declines_invalid_requests_and_ends_after_a_malformed_one(cluster, client):
+    """Keys of another part get no rows, because the server would otherwise send memory that it has not written."""
+    trained(client, "invalid")
+    model, hashes = client.describe("invalid"), hashed(FEW_KEYS)
+    groups = [shard.group for shard in model.shards]
+    wanted = pb.PreparedModel(
+        cluster=bytes.fromhex(client.cluster),
+        model=model.model,
+        generation=model.generation,
+        placement_epoch=model.placement_epoch,
+        groups=groups,
+        blocks=1,
+    )
+    parts = [(part, 1, 0) for part in range(model.parts)]
+    size = prepared.response_bytes(len(parts), quorum=False) + 16 * len(hashes)
+
+    async def main():
+        network = GrpcNetwork()
+        link = await network.prepare_lookups(cluster.addresses[1], wanted)
+
+        async def respond(message):
+            await link.send(message, size, 60)
+            return (await link.receive(60)).tobytes()
+
+        valid = prepared.encode_request(0, 0, parts, (), [(0, hashes)])
+        assert (np.frombuffer((await respond(valid))[-16 * len(hashes) :], np.float32) == -1).all()
+        for own, clocks, position in [
+            (parts[:1], (), 0),
+            (parts[:1] * len(parts), (), 0),
+            ([(len(groups), 0, 0)], (), 0),
+            ([], (), 0),
+            (parts, (), 1),
+            (parts, (1, 2), 0),
+        ]:
+            assert await respond(prepared.encode_request(0, 0, own, clocks, [(position, hashes)])) == prepared.DECLINED
+        assert len(await respond(valid)) == size
+        with pytest.raises(ConnectionError):
+            await respond(valid[:24] + b"\xff" * 8 + valid[32:])
+        link.close()
+        await network.close()
+
+    assert len(parts) > 1
+    asyncio.run(main())
 
 
 def test_lookups_use_lanes_with_tls(tmp_path, sent):

@@ -169,10 +169,12 @@ def test_tables_need_a_token_for_their_model(cluster: Cluster, folder: Path) -> 
     shown = certificates_of(made(cluster, folder, "worker", models="theirs*"))
     caught_up(cluster)
     lookup = pb.LookupRequest(cluster=cluster_id, group=1, model=description.model, min_version=0)
+    prepare = pb.PreparedFrame(prepare=pb.PreparedModel(cluster=cluster_id, model=description.model, groups=[1]))
     find = pb.FindRowsRequest(cluster=cluster_id, group=1, model=description.model)
     load = pb.LoadRowsRequest(cluster=cluster_id, group=1, load=pb.LoadRows(model=description.model))
     with open_channel(cluster.addresses[1], (), shown) as channel:
-        for method, request in (("Lookup", lookup), ("LoadRows", load), ("FindRows", find)):
+        requests = {"Lookup": lookup, "PrepareLookups": prepare, "LoadRows": load, "FindRows": find}
+        for method, request in requests.items():
             call: Any = channel.unary_stream(f"/paramserver.v1.Data/{method}")
             with pytest.raises(grpc.RpcError) as error:
                 next(call(request.SerializeToString(), timeout=60))

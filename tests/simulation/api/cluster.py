@@ -81,6 +81,9 @@ class SimulatedCluster:
     def admin(self):
         return SimulatedAdmin(self.connect(), self._world.hosts())
 
+    def cut_off(self, machines):
+        return self._fleet.cut_off(machines)
+
     @property
     def machines(self):
         return list(self._world.nodes.values())

@@ -33,6 +33,8 @@ def trained(optimizer, dim):
         unaligned = memoryview(b"".join([b" ", *merged(spec, batches).buffers()]))[1:]
         store.apply([RowGradients.decode(spec, unaligned)], 1 + step % 3, (None, 0.3, 0.0)[step % 3])
         seen += [store.digest(), store.lookup(hashed(np.arange(-90, 90)), step)[1].tobytes()]
+        unsorted, some = hashed(draw.integers(-90, 90, 700)), np.zeros((700, dim), np.float32)
+        seen += [store.arrays.gather_between(1 << 62, 1 << 63, unsorted, some), some.tobytes(), unsorted.tobytes()]
     with store.view() as view:
         assert view.intact()
         copy = unsharded_store(spec, store.step)
@@ -91,6 +93,10 @@ def test_out_of_bounds_arguments_are_rejected(native):
         (native.rows_place, *index, counts[0][:0], counts[1], 9, 0, 0, hashes, None, rows.copy()),
         (native.rows_find, cells, stored[:0], hashes, rows.copy()),
         (native.rows_ascending, b"odd"),
+        (native.rows_hash, hashes, hashes[:2].copy()),
+        (native.rows_lookup, cells, table, 0, 1, hashes, values[:2].copy()),
+        (native.rows_lookup, cells, table, 1, 0, hashes, values.copy()),
+        (native.rows_lookup, np.full(4, 11, np.int32), table, 0, 2**64 - 1, hashes, values.copy()),
         (native.rows_sort_few, hashes, hashes[:2].copy(), rows.copy()),
         (native.rows_sort_few, np.zeros(2049, np.int64), np.zeros(2049, np.uint64), np.zeros(2049, np.int32)),
         (native.rows_update, table, sgd, 0, rows, hashes, values, values.copy(), steps[:2]),

@@ -1,0 +1,249 @@
+"""Readers of three simulated servers during faults (R7 newest-reads, R10 reads-never-go-back, R12 silent-servers)."""
+
+import itertools
+import random
+from contextlib import closing, suppress
+
+import numpy as np
+import pytest
+
+import paramserver
+from paramserver.errors import DeadlineExceeded
+from paramserver.lab.simulation.unattended.programs import sleep
+from tests.process.every_group import divide_all_tables
+from tests.sampling import sample
+from tests.simulation.api.cluster import SimulatedCluster
+
+KEYS, DELETED = np.arange(12), np.arange(100, 400)
+TIMEOUT_S = 0.1
+LIMIT_MS = 300
+MODES = {"asp": paramserver.asp(), "bsp": paramserver.bsp()}
+OPTIONS = {
+    "default": {},
+    "any": {"min_version": 0},
+    "bounded": {"consistency": paramserver.bounded(LIMIT_MS)},
+    "linearizable": {"consistency": paramserver.LINEARIZABLE},
+}
+
+
+@pytest.fixture
+def cluster():
+    with closing(SimulatedCluster(nodes=3)) as simulated:
+        simulated.run(simulated.start)
+        yield simulated
+
+
+class Counter:
+    """A worker whose pushes add 1 to `w` and to the rows of KEYS. It also deletes the rows of DELETED, in order."""
+
+    def __init__(self, cluster, mode="asp"):
+        self.client = cluster.connect()
+        self.model = self.client.model(
+            "counts",
+            optimizer=paramserver.sgd(1.0),
+            initial={"w": np.zeros(1, np.float32)},
+            tables={"t": paramserver.table(1, paramserver.sgd(1.0), max_rows=10_000, init_scale=0)},
+            initial_rows={"t": (DELETED, np.ones((len(DELETED), 1), np.float32))},
+            mode=MODES[mode],
+            rank=0,
+        )
+        self.acknowledged = [(0.0, 0, 0)]
+        """The time, the pushes and the deletions after each write."""
+
+    def now_s(self):
+        return self.client.clock.monotonic()
+
+    def push(self):
+        self.model.push({"w": -np.ones(1)}, rows={"t": (KEYS, -np.ones((len(KEYS), 1)))}).result()
+        self.acknowledged.append((self.now_s(), self.model.step, self.acknowledged[-1][2]))
+
+    def delete(self):
+        self.model.tables["t"].delete([DELETED[deleted := self.acknowledged[-1][2]]])
+        self.acknowledged.append((self.now_s(), self.model.step, deleted + 1))
+
+    def before(self, time_s):
+        """Return the pushes and the deletions that were acknowledged before that time."""
+        return max((pushes, deleted) for then_s, pushes, deleted in self.acknowledged if then_s < time_s or not then_s)
+
+
+def look_up(handle, **options):
+    """Return the result, the count in each row of KEYS, and whether each row of DELETED is gone."""
+    found = handle.tables.lookup({"t": np.concatenate([KEYS, DELETED])}, **options)
+    return found, found["t"][: len(KEYS), 0], found["t"][len(KEYS) :, 0] == 0
+
+
+def pull(handle, **options):
+    found = handle.pull(**options)
+    return found, found["w"], np.zeros(0, bool)
+
+
+def read_until(stopped, counter, handle, read, kind):
+    """Check each result against the earlier ones, and against the writes that its age promises."""
+    counts_before, gone_before, results = 0, False, 0
+    while not stopped or not results:
+        began_s = counter.now_s()
+        with suppress(DeadlineExceeded):
+            found, counts, gone = read(handle, timeout=0.5, **OPTIONS[kind])
+            assert (counts >= counts_before).all(), f"{kind} {read.__name__} went back to {counts}"
+            assert (gone >= gone_before).all(), f"{kind} {read.__name__} returned a row that it saw deleted"
+            assert found.confirmed or (found.age_ms > 0 and kind in ("default", "any"))
+            assert kind != "bounded" or found.age_ms <= LIMIT_MS
+            if kind != "any" or not found.confirmed:
+                is_current = found.confirmed and kind != "bounded"
+                pushes, deleted = counter.before(began_s - (0 if is_current else found.age_ms / 1000))
+                assert (counts >= pushes).all(), f"{kind} {read.__name__} is older than its {found.age_ms} ms"
+                assert gone[:deleted].all(), f"{kind} {read.__name__} misses a deletion"
+            counts_before, gone_before, results = counts, gone, results + 1
+        sleep(0.04)
+
+
+def disturb(cluster, source):
+    one, other, third = source.sample(cluster.machines, 3)
+    match source.choice(["restart all", "restart one", "cut off", "cut off and freeze"]):
+        case "restart all":
+            for machine in (one, other, third):
+                machine.kill("the test")
+            for machine in (one, other, third):
+                sleep(source.uniform(0, 0.5))
+                machine.start()
+        case "restart one":
+            one.kill("the test")
+            sleep(source.uniform(0, 0.5))
+            one.start()
+        case "cut off":
+            with cluster.cut_off([one]):
+                sleep(source.uniform(0.3, 1.5))
+        case "cut off and freeze":
+            with cluster.cut_off([one]):
+                sleep(0.7)
+                other.pause()
+                third.pause()
+                sleep(source.uniform(1, 2))
+                other.resume()
+                third.resume()
+    sleep(source.uniform(0.2, 1))
+
+
+@pytest.mark.parametrize("seed", sample(range(40), 2))
+def test_no_read_goes_back_or_exceeds_its_age(cluster, monkeypatch, seed):
+    source, stopped = random.Random(seed), []
+    if source.random() < 0.5:
+        divide_all_tables(monkeypatch.setattr)
+    counter = Counter(cluster, source.choice(list(MODES)))
+
+    def write():
+        while not stopped:
+            # Runs of deletions change the rows without changing their version.
+            for _ in range(source.randint(1, 4)):
+                source.choice([counter.push, counter.delete])()
+            sleep(0.1)
+
+    readers = [
+        cluster.start_thread(read_until, stopped, counter, cluster.connect().model("counts"), read, kind)
+        for read, kind in itertools.product((look_up, pull), OPTIONS)
+    ]
+    writer = cluster.start_thread(write)
+    sleep(0.5)
+    for _ in range(3):
+        disturb(cluster, source)
+    stopped.append(True)
+    for thread in (*readers, writer):
+        thread.result()
+
+
+@pytest.mark.parametrize("write", ["push", "delete"])
+@pytest.mark.parametrize("read", [look_up, pull])
+def test_a_handle_fails_instead_of_going_back(cluster, read, write):
+    """Only a replica that was cut off responds. A new handle gets its old state, and is told so."""
+    counter, handle = Counter(cluster), cluster.connect().model("counts")
+    newcomer = cluster.connect().model("counts")
+    behind, *others = cluster.machines
+    with cluster.cut_off([behind]):
+        getattr(counter, write)()
+        _, counts, gone = read(handle)
+        for machine in others:
+            machine.kill("the test")
+        found, old_counts, old_gone = read(newcomer)
+        assert (found.confirmed, old_counts.any(), old_gone.any()) == (False, False, False)
+        assert found.age_ms > 0
+        if counts.any() or gone.any():
+            for options in ({}, {"min_version": 0}):
+                with pytest.raises(DeadlineExceeded):
+                    read(handle, timeout=3, **options)
+
+
+@pytest.mark.parametrize("read", [look_up, pull])
+def test_without_a_quorum_the_most_advanced_replica_responds(cluster, read):
+    counter = Counter(cluster)
+    handles = [cluster.connect().model("counts") for _ in range(4)]
+    behind, _, lost = cluster.machines
+    with cluster.cut_off([behind]):
+        counter.push()
+        sleep(1)
+        lost.kill("the test")
+        sleep(2)
+        for handle, options in zip(handles, itertools.cycle([{}, {"min_version": 0}])):
+            found, counts, _ = read(handle, **options)
+            assert counts.min() == 1
+            # The two survivors cannot reach each other, but the client's quorum read can still succeed.
+            assert (found.confirmed and read is look_up) or (not found.confirmed and found.age_ms >= 2000)
+
+
+@pytest.mark.parametrize("read", [look_up, pull])
+def test_a_linearizable_read_avoids_a_replica_that_was_cut_off(cluster, read):
+    counter = Counter(cluster)
+    handles = [cluster.connect().model("counts") for _ in range(3)]
+    for behind in cluster.machines:
+        with cluster.cut_off([behind]):
+            for _ in range(3):
+                counter.push()
+                assert {read(handle, **OPTIONS["linearizable"])[1].min() for handle in handles} == {counter.model.step}
+        sleep(3)
+
+
+@pytest.mark.parametrize("read", [look_up, pull])
+def test_any_state_is_not_that_of_a_replica_that_was_cut_off(cluster, read):
+    counter = Counter(cluster)
+    handles = [cluster.connect().model("counts") for _ in range(3)]
+    for behind in cluster.machines:
+        with cluster.cut_off([behind]):
+            counter.push()
+            sleep(2.5)
+            assert [read(handle, min_version=0)[1].min() for handle in handles] == [counter.model.step] * 3
+        sleep(1)
+
+
+@pytest.mark.parametrize("read", [look_up, pull])
+def test_a_bounded_read_fails_once_its_replica_is_too_old(cluster, read):
+    Counter(cluster)
+    handle = cluster.connect().model("counts")
+    read(handle, **OPTIONS["bounded"])
+    with cluster.cut_off(cluster.machines[:1]), cluster.cut_off(cluster.machines[1:2]):
+        sleep(2 * LIMIT_MS / 1000)
+        with pytest.raises(DeadlineExceeded):
+            read(handle, timeout=3, **OPTIONS["bounded"])
+
+
+@pytest.mark.parametrize("fault", ["pause", "kill"])
+@pytest.mark.parametrize(("read", "kind"), [(look_up, "default"), (look_up, "any"), (pull, "any")])
+def test_a_silent_server_costs_a_hurried_reader_at_most_one_call(cluster, read, kind, fault):
+    """Each server fails in turn, for longer than any backoff. These reads need no leader."""
+    Counter(cluster).push()
+    handle = cluster.connect().model("counts")
+
+    def failures(calls):
+        count = 0
+        for _ in range(calls):
+            try:
+                read(handle, timeout=TIMEOUT_S, **OPTIONS[kind])
+            except DeadlineExceeded:
+                count += 1
+            sleep(0.1)
+        return count
+
+    for machine in cluster.machines:
+        assert failures(10) == 0
+        machine.pause() if fault == "pause" else machine.kill("the test")
+        assert failures(50) <= 1
+        machine.resume() if fault == "pause" else machine.start()
+        sleep(3)
