@@ -4,6 +4,8 @@ The modules are, in reading order:
 
 - `puller.py` requests blocks, and retries at other replicas.
 - `replicas.py` chooses the replica for each request.
+- `floors.py` remembers what a handle has read, so that it never goes back.
+- `checks.py` has the checks that pulls and lookups share.
 - `blocks.py` verifies and decodes each received block.
 - `destination.py` fills the caller's arrays once all blocks have arrived.
 - `newest.py` finds the newest complete version for a reader without a rank.
