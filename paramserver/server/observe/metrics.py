@@ -283,7 +283,7 @@ def _reads(totals: Mapping[ReadLabels, ReadCounts]) -> Iterator[Metric]:
     served = {labels: sum(counts.durations) for labels, counts in reads.items()}
     yield _counter("reads", "Lookups and pulls that this node served.", names, served)
     durations = {labels: (counts.durations, counts.seconds) for labels, counts in reads.items()}
-    text = "Time from the arrival of a lookup or pull until its response is sent."
+    text = "Time from the arrival of a lookup or pull until its response begins."
     yield _histograms("read_duration_seconds", text, names, DURATIONS_S, durations)
     ages = {labels: (counts.ages, counts.age_ms / 1000) for labels, counts in reads.items() if any(counts.ages)}
     text = "Upper limit on the age of the state that a linearizable or bounded read returned."

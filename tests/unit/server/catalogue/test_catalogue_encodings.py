@@ -5,6 +5,7 @@ of each record have distinct values, so that a swapped or missing field changes 
 """
 
 import json
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -153,3 +154,12 @@ def test_decoding_the_recorded_bytes_gives_the_records(recorded):
     for name, command in SHARD_COMMANDS.items():
         assert shard.decode(recorded[name]) == command
     assert snapshots.read([recorded["snapshot"]]) == snapshots.CatalogueContents(**CONTENTS)
+
+
+def test_a_snapshot_keeps_a_models_origin_in_the_same_format(recorded):
+    """Older servers must still read the snapshot, so its header stays the same."""
+    contents = {**CONTENTS, "models": [replace(MODEL, model=9, origin=5)]}
+    written = b"".join(snapshots.write(**contents))
+    assert snapshots.read([written]).models == contents["models"]
+    header_end = 4 + int.from_bytes(written[:4], "little")
+    assert written[:header_end] == recorded["snapshot"][:header_end]
