@@ -24,6 +24,7 @@ from paramserver.server.config import TOKEN_TRUST_MS_MIN
 from paramserver.server.security import gate
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import reader_pb2
+from paramserver.v1.paramserver_pb2_grpc import CatalogueStub
 from paramserver.v1.reader_pb2_grpc import ReaderStub
 from tests.compat.archives import unpack
 from tests.process.node_helpers import needs_node, run_main
@@ -154,6 +155,28 @@ def test_reads_by_name_need_a_token_for_their_model(cluster: Cluster, folder: Pa
     for other in ("hidden", "missing"):
         with pytest.raises(grpc.RpcError, match="limited to models that match named"):
             read(limited, "named", other)
+
+
+def test_an_unconfirmed_description_needs_a_token_for_its_model(cluster: Cluster, folder: Path) -> None:
+    """Followers serve this call too. Their errors do not reveal whether another model exists."""
+    with paramserver.connect(cluster.endpoints) as client:
+        for name in "described", "undescribed":
+            client.model(name, ZEROS, optimizer=paramserver.sgd(1.0), initial=ZEROS)
+    limited = made(cluster, folder, "reader", models="described")
+
+    def outcome(address: str, name: str) -> str:
+        with open_channel(address, (), certificates_of(limited)) as channel:
+            try:
+                CatalogueStub(channel).DescribeModel(pb.DescribeModelRequest(name=name, unconfirmed=True))
+            except grpc.RpcError as error:
+                return str(error.code().name)
+        return "OK"
+
+    def outcomes() -> set[tuple[str, ...]]:
+        names = "described", "undescribed", "missing"
+        return {tuple(outcome(address, name) for name in names) for address in cluster.addresses.values()}
+
+    cluster.wait_for(lambda: outcomes() == {("OK", "PERMISSION_DENIED", "PERMISSION_DENIED")}, "all replicas to agree")
 
 
 def test_tables_need_a_token_for_their_model(cluster: Cluster, folder: Path) -> None:
