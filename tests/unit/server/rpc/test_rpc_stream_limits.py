@@ -107,6 +107,9 @@ class Leader:
 
     open_initialization = open_stream
 
+    def shard(self, _model: int) -> None:
+        return None
+
 
 class Puller:
     """A mock pull service that returns one block per pull."""
