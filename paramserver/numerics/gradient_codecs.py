@@ -27,6 +27,7 @@ The codecs have no state. The worker stores what compression lost, for error fee
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import cache
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
@@ -57,11 +58,13 @@ if TYPE_CHECKING:
     Array: TypeAlias = np.ndarray[Any, np.dtype[Any]]
 
 
+_BY_NUMBER: dict[int, PushCodec] = {one.value: one for kind in (Codec, GradientCodec) for one in kind}
+
+
 def known(codec: int) -> PushCodec:
     """Return the codec with this number. Raises `Refusal`, which lists the valid codecs."""
-    for kind in (Codec, GradientCodec):
-        if codec in tuple(kind):
-            return kind(codec)
+    if codec in _BY_NUMBER:
+        return _BY_NUMBER[codec]
     raise invalid("codec", f"one of {', '.join(one.name for one in (*Codec, *GradientCodec))}", codec)
 
 
@@ -74,10 +77,14 @@ def payload_bytes(codec: PushCodec, elements: int) -> int:
     return codecs.payload_bytes(Codec(codec), elements)
 
 
+@cache
+def _largest_payload(codec: PushCodec) -> int:
+    return payload_bytes(codec, BLOCK_BYTES_MAX // FLOAT.itemsize)
+
+
 def check_bound(codec: PushCodec, size_bytes: int) -> None:
     """Raise `Refusal` (RESOURCE_EXHAUSTED) if a payload of this size would decode to more than BLOCK_BYTES_MAX."""
-    most = payload_bytes(codec, BLOCK_BYTES_MAX // FLOAT.itemsize)
-    if size_bytes > most:
+    if size_bytes > (most := _largest_payload(codec)):
         expected = f"at most {most} bytes of {codec.name}, which is a block of {BLOCK_BYTES_MAX} bytes"
         raise invalid("payload", expected, f"{size_bytes} bytes", reason=Reason.TOO_LARGE)
 

@@ -55,6 +55,7 @@ IDENTITY_BYTES = 16
 
 _HEADER_TAG = 0x0A  # field 1, length-delimited
 _PAYLOAD_TAG = 0x7A  # field 15, length-delimited
+_STEP_TAG = b"\x10"  # field 2 of BlockHeader, a varint
 _EMPTY = memoryview(b"")
 _SINGLE = (
     *("view", "term", "age_ms", "holds", "identical", "records", "returns_sums", "divisor", "digest", "edits"),
@@ -62,6 +63,8 @@ _SINGLE = (
 )
 _REPEATED = ("clocks", "warnings", "scalars")
 _single_fields, _repeated_fields = attrgetter(*_SINGLE), attrgetter(*_REPEATED)
+_OF_PUSH = ("want_weights", "part", "plan", "hold", "view", "more", "bundled", "position")
+_fields_of_push = attrgetter(*_OF_PUSH)
 
 
 class PushKind(IntEnum):
@@ -244,25 +247,24 @@ def push_header(frame: PushFrame) -> bytes:
     """Serialize all fields of the frame except its payload."""
     if frame.hello is not None:
         return pb.PushHeader(hello=_hello_to_proto(frame.hello)).SerializeToString()
-    return pb.PushHeader(
+    header = pb.PushHeader(
         block=frame.block,
         step=frame.step,
         kind=int(frame.kind),  # type: ignore[arg-type]
         codec=int(frame.codec),  # type: ignore[arg-type]
         crc=frame.crc,
-        want_weights=frame.want_weights,
-        part=frame.part,
-        scalars=frame.scalars,
-        plan=frame.plan,
-        absent=mask_bytes(frame.absent),
-        hold=frame.hold,
-        norm=None if frame.norm == NO_NORM else frame.norm,
-        view=frame.view,
         base_version=frame.base_version,
-        more=frame.more,
-        bundled=frame.bundled,
-        position=frame.position,
-    ).SerializeToString()
+    )
+    # Most frames leave most fields empty, and setting a field costs much more than testing it.
+    for name in compress(_OF_PUSH, _fields_of_push(frame)):
+        setattr(header, name, getattr(frame, name))
+    if frame.scalars:
+        header.scalars.extend(frame.scalars)
+    if frame.absent:
+        header.absent = mask_bytes(frame.absent)
+    if frame.norm != NO_NORM:
+        header.norm = frame.norm
+    return header.SerializeToString()
 
 
 def decode_push(data: bytes) -> PushFrame:
@@ -338,6 +340,11 @@ def block_header(frame: BlockFrame) -> bytes:
     for name in compress(_REPEATED, _repeated_fields(frame)):
         getattr(header, name).extend(getattr(frame, name))
     return header.SerializeToString()
+
+
+def with_step(header: bytes, step: int) -> bytes:
+    """Set the step in the result of `block_header`. In protobuf, the last value of a field counts."""
+    return header + _STEP_TAG + _varint(step)
 
 
 def decode_block(data: bytes) -> BlockFrame:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import cache, lru_cache
 from typing import Any, TypeVar
 
 from paramserver.common.errors import Reason, Refusal, invalid, refuse_problems
@@ -65,10 +65,17 @@ def check_spec_size(message: pb.ModelSpec) -> None:
 def enum_value(kind: Callable[[int], E], field: str, value: int) -> E:
     """Return the enum member for `value`, or raise a `Refusal` that names the field."""
     try:
-        return kind(value)
-    except ValueError:
-        names = ", ".join(member.name for member in kind)  # type: ignore[attr-defined]
+        member: E = _members(kind)[value]
+    except KeyError:
+        names = ", ".join(one.name for one in kind)  # type: ignore[attr-defined]
         raise invalid(field, f"one of {names}", value) from None
+    return member
+
+
+@cache
+def _members(kind: Any) -> dict[int, Any]:
+    """Return an enum's members by value. Looking a member up here is several times faster than calling the enum."""
+    return {member.value: member for member in kind}
 
 
 _OWN_MESSAGES = frozenset(field.name for field in pb.OptimizerSpec.DESCRIPTOR.fields) - {

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import queue
+import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -16,6 +17,8 @@ import paramserver.aio
 from paramserver import errors
 from paramserver.lab.chaos import asynchronous
 from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.net.lanes import Lane
+from paramserver.worker.push.asynchronous import AsyncEngine
 from paramserver.worker.push.direct import DirectTask
 from paramserver.worker.transport.lane_push_client import LanePushStream
 from tests.process.small import SMALL
@@ -38,10 +41,14 @@ def client(cluster):
         yield connected
 
 
-def settings(**more):
+def table_only():
     tables = {"t": paramserver.table(1, paramserver.sgd(1.0), max_rows=100, init_scale=0)}
+    return {"tables": tables, "mode": paramserver.asp(), "ranks": 1, "rank": 0}
+
+
+def settings(**more):
     dense = {"optimizer": paramserver.sgd(1.0), "initial": {"w": np.zeros(4, np.float32)}}
-    return {"tables": tables, "mode": paramserver.asp(), "ranks": 1, "rank": 0, **dense, **more}
+    return table_only() | dense | more
 
 
 def started(client, name=None, **more):
@@ -69,6 +76,57 @@ def test_push_completes_without_a_call_that_waits_and_calls_back_on_the_callback
         assert value == step
         assert "lane" not in thread.name
     assert counts(model) == {19}
+
+
+@pytest.mark.parametrize("values", [0, 4, 40_000, 200_000])
+def test_any_mix_of_waiting_polling_and_callbacks_gets_every_response(client, values):
+    """The thread that receives changes with the last call. Large weights need several reads, or another thread."""
+    source, dense = random.Random(values), {"w": np.full(values, -1, np.float32)} if values else {}
+    model = client.model(
+        next(NAMES), **settings(initial={"w": np.zeros(values, np.float32)}) if values else table_only()
+    )
+    called = queue.SimpleQueue()
+    for step in range(1, 60):
+        future, how = model.push_pull(dense, rows=ROWS, position=step), source.randrange(7)
+        while how == 0 and not future.done():
+            pass
+        if how == 1:
+            future.add_done_callback(called.put)
+            assert called.get() is future
+        if how == 2:
+            assert model.tables.lookup_later({"t": [0]}).result()["t"][0, 0] == step
+        assert (future.result().flat == step).all()
+    assert (model.position, model.tables["t"].lookup([0])[0, 0]) == (59, 59)
+
+
+def test_push_that_no_call_asks_about_completes(cluster, client):
+    model = started(client)
+    for _ in range(3):
+        push(model).result()
+    push(model)
+    cluster.wait_for(lambda: model.step == 5, "the step", 100)
+
+
+@pytest.mark.parametrize("place", [(Lane, "receive_small"), (AsyncEngine, "_note"), (DirectTask, "set_result")])
+def test_ctrl_c_while_the_script_receives_loses_nothing(client, monkeypatch, place):
+    model, (owner, name), interrupted = started(client), place, False
+    original = getattr(owner, name)
+
+    def interrupting(*arguments, **options):
+        if threading.current_thread() is threading.main_thread():
+            raise KeyboardInterrupt
+        return original(*arguments, **options)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(owner, name, interrupting)
+        while not interrupted:  # The lane's thread receives until the script has been the first to wait.
+            future = push(model)
+            try:
+                future.result()
+            except KeyboardInterrupt:
+                interrupted = True
+    value = future.result()["w"][0]
+    assert counts(model) == {value}
 
 
 def test_reads_during_a_push_include_it(client):

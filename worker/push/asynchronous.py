@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 from paramserver.common.listing import listed
@@ -128,12 +128,18 @@ class AsyncEngine(Engine):
 
     def _fits_bundle(self, number: int, control: StepControl) -> bool:
         """Return whether the step is complete, and its share for the shard at `number` fits into one log entry."""
-        if control.rows is None:
+        if control.rows is None or (control.position is not None and not self.positions.fits_bundle(control.position)):
             return False
-        rows, blocks = control.rows[number] if control.rows else (), self.model.shards[number].numbers
-        size = 4 * self.layout.elements_in(blocks) + sum(len(payload) for payload, _ in rows)
-        small_position = control.position is None or self.positions.fits_bundle(control.position)
-        return len(rows) <= 1 and len(blocks) < BUNDLE_BLOCKS_MAX and size <= BUNDLE_BYTES_MAX and small_position
+        rows = control.rows[number] if control.rows else ()
+        return len(rows) <= 1 and (len(rows[0][0]) if rows else 0) <= self._room_for_rows[number]
+
+    @cached_property
+    def _room_for_rows(self) -> list[int]:
+        """The bytes that each shard's dense blocks leave in a bundle. It is negative if they do not fit."""
+        return [
+            BUNDLE_BYTES_MAX - 4 * self.layout.elements_in(shard.numbers) if shard.count < BUNDLE_BLOCKS_MAX else -1
+            for shard in self.model.shards
+        ]
 
     # --- steps that bypass the event loop
 
@@ -166,18 +172,22 @@ class AsyncEngine(Engine):
             self._fail(error)
 
     def _finish(self, flight: StepInFlight, pulled: dict[int, PulledBlock] | None = None) -> None:
-        parts = [part for part in flight.parts.values() if isinstance(part, AsyncGroupStep)]
-        got = {block: one for part in parts for block, one in part.seen.items()} | (pulled or {})
+        got: dict[int, PulledBlock] = {}
+        for part in flight.parts.values():
+            assert isinstance(part, AsyncGroupStep)
+            got |= part.seen
+        got |= pulled or {}
         self._note(got, with_weights=flight.tensors is not None)
         self.step, flight.version = flight.step + 1, min(got.values()).version
-        self.norm = SKIPPED if parts[0].kind is PushKind.SKIP else flight.control.norm
+        self.norm = SKIPPED if part.kind is PushKind.SKIP else flight.control.norm
         if flight.tensors is not None:
             mark(flight.tensors, {block: one for block, one in got.items() if block < self.layout.blocks} or got)
         self._complete(flight)
 
     def _note(self, got: dict[int, PulledBlock], *, with_weights: bool) -> None:
-        self._clocks = clocks.lowest(one.clocks for one in got.values())
-        if all(block in got for block in range(self.layout.blocks or self.blocks)):
+        seen = [one.clocks for one in got.values()]
+        self._clocks = seen[0] if seen and seen.count(seen[0]) == len(seen) else clocks.lowest(seen)
+        if all(map(got.__contains__, range(self.layout.blocks or self.blocks))):
             self._seen = max(self._seen, min(got.values()).version)
         for block, one in got.items() if with_weights else ():
             self._puller.floors.note(block, one.version)

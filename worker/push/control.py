@@ -52,10 +52,17 @@ class Selection:
 
 
 class StepControl:
-    def __init__(self, layout: Layout, plan: StepPlan | None = None, *, hold: bool = False) -> None:
-        """With `hold`, the leaders apply nothing before `submit`, so the rank can still withdraw its gradient."""
+    def __init__(
+        self, layout: Layout, plan: StepPlan | None = None, *, hold: bool = False, encoded: bytes | None = None
+    ) -> None:
+        """With `hold`, the leaders apply nothing before `submit`, so the rank can still withdraw its gradient.
+
+        `encoded` is the encoding of `plan`, if the caller has it.
+        """
         self._layout = layout
-        self.plan = b"" if plan is None else encode_plan(plan)
+        if encoded is None:
+            encoded = b"" if plan is None else encode_plan(plan)
+        self.plan = encoded
         self._clips = plan is not None and plan.max_grad_norm is not None
         self._hold = hold
         self.selection = Selection()

@@ -9,11 +9,15 @@ continues it like any other step, in these cases:
 - The push takes longer than WATCH_S, so that its timeout and the diagnosis of its delay must begin.
 
 One lock decides whether the receiving thread or the loop handles a response.
+
+Waking another thread costs much too. If the script waited for its last push, the lane's receiving thread therefore
+rests, and the script's thread receives the next response itself. Whatever else needs a response wakes that thread.
 """
 
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import threading
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -21,6 +25,7 @@ from typing import Any, TypeVar
 
 from paramserver.wire.frames import BlockFrame, BlockStatus
 from paramserver.worker.concurrency.event_loop import LoopTask, LoopThread
+from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import ParameterServerError
 from paramserver.worker.push.flight import StepInFlight
 from paramserver.worker.push.group_step import GroupStep
@@ -36,11 +41,16 @@ TIMEOUT_S_MIN = 4 * WATCH_S
 
 
 class DirectTask(LoopTask[T]):
-    """The future of a direct push. `coroutine` runs only if the loop adopts the push, and else `result_of` is used."""
+    """The job of a direct push. `coroutine` runs only if the loop adopts the push, and else `result_of` is used."""
 
     flight: StepInFlight
     end_step: Callable[[StepInFlight], None]
-    adopt: Callable[[], None]
+    pusher: DirectPusher
+    stream: LanePushStream | None = None
+    is_awaited = False
+    is_finished = False
+    """Whether the push has ended without the loop. `value` is then its result."""
+    value: T
 
     def __init__(
         self, thread: LoopThread, coroutine: Coroutine[Any, Any, T], result_of: Callable[[StepInFlight], T]
@@ -49,8 +59,43 @@ class DirectTask(LoopTask[T]):
         self._result_of = result_of
 
     def finish(self) -> None:
+        self.end_step(self.flight)
+        self.value = self._result_of(self.flight)
+        self.set_result(self.value)
+        self.is_finished = True
         self._coroutine.close()
-        self.set_result(self._result_of(self.flight))
+
+    def begin(self) -> None:
+        if not super().done():
+            super().begin()
+
+    def receive(self, timeout_s: float) -> None:
+        """Receive the responses on this thread, or else have the lane's thread do so."""
+        self.is_awaited = True
+        self._receive(timeout_s)
+        if not self.is_finished:
+            self._wake_receiver()
+
+    def _receive(self, timeout_s: float) -> None:
+        stream = self.stream
+        while not self.is_finished and stream is not None and stream.receive_here(timeout_s):
+            pass
+
+    def _wake_receiver(self) -> None:
+        if self.stream is not None:
+            self.stream.wake_receiver()
+
+    def done(self) -> bool:
+        if not self.is_finished and not super().done():
+            self._receive(0)
+            if not self.is_finished:
+                self._wake_receiver()
+        return self.is_finished or super().done()
+
+    def add_done_callback(self, fn: Callable[[concurrent.futures.Future[T]], object]) -> None:
+        super().add_done_callback(fn)
+        if not self.is_finished:
+            self._wake_receiver()
 
     def call_back(self, function: Callable[[], Any]) -> None:
         if self.done():
@@ -60,8 +105,19 @@ class DirectTask(LoopTask[T]):
 
     def _cancel(self) -> None:
         if not self.done():
-            self.adopt()
+            self.pusher.adopt()
         super()._cancel()
+
+
+class DirectFuture(Future[T]):
+    _job: DirectTask[T]
+
+    def _wait(self, timeout: float | None) -> T:
+        job = self._job
+        self._check()
+        if not job.is_finished and (timeout is None or timeout >= TIMEOUT_S_MIN) and not job.own_thread:
+            job.receive(WATCH_S)
+        return job.value if job.is_finished else super()._wait(timeout)
 
 
 class _Outcome(asyncio.Future[None]):
@@ -85,6 +141,7 @@ class DirectPusher(GroupPusher):
         """The task of the push in flight, until it is finished or adopted."""
         self._listened: LanePushStream | None = None
         """The stream whose receiving thread handles that push."""
+        self._last_stream: LanePushStream | None = None
         self._sent = 0
         self._watching = False
 
@@ -106,12 +163,13 @@ class DirectPusher(GroupPusher):
 
     def send(self, step: GroupStep, task: DirectTask[Any], enter: Callable[[], None]) -> None:
         """Send the step as a bundle. `enter` makes it the engine's step in flight."""
-        task.adopt, stream = self.adopt, None
+        task.pusher, stream = self, None
         try:
             with self._lock:
                 self._direct, self._paused = task, False
                 enter()
                 if (stream := self._ready_stream()) is not None:
+                    task.stream = stream
                     self._send_on(stream, step)
         except BaseException:  # After Ctrl-C, the stream may have only a part of the bundle.
             self._loop.call_soon_threadsafe(self._start_over, step, enter)
@@ -123,7 +181,8 @@ class DirectPusher(GroupPusher):
         frames = step.bundle()
         self._begun = step  # The loop may be awake, and must not begin the step again.
         self._step = step
-        self._listened, stream.listener = stream, self._received
+        self._listened = self._last_stream = stream
+        stream.listener = self._received
         self._sent += 1
         if not self._watching:
             self._watching = True
@@ -136,21 +195,23 @@ class DirectPusher(GroupPusher):
         """Handle a plain acknowledgement and return True. Otherwise, leave it and all later responses to the loop."""
         with self._lock:
             task, step = self._direct, self._step
-            if task is None or step is None or self._listened is None:
+            if task is None or step is None or (stream := self._listened) is None:
                 return False
             if not _acknowledges(step, frame):
                 self._stop_listening()
+                stream.wake_receiver()
                 return False
             if not step.complete:
                 return True
             self._stop_listening()
             self._step = None
             if step.without_weights:
-                self._loop.call_soon_threadsafe(self._fetch_weights)
+                self._loop.call_soon_threadsafe(self.adopt)
                 return True
+            if task.is_awaited:
+                stream.rest_receiver()
+            task.finish()
             self._direct = None
-            task.end_step(task.flight)
-        task.finish()
         return True
 
     def _stop_listening(self) -> None:
@@ -165,8 +226,15 @@ class DirectPusher(GroupPusher):
         with self._lock:
             self._stop_listening()
             task, self._direct = self._direct, None
-        if task is not None:
-            task.begin()
+            if self._last_stream is not None:
+                self._last_stream.wake_receiver()
+        if task is None:
+            return
+        task.begin()
+        # The step may lack some weights, or Ctrl-C may have interrupted its end.
+        if task.flight.parts[self.group].complete and not task.flight.done.done():
+            self._step = None
+            self._owner.group_complete(self.group)
 
     def _handle(self, frame: BlockFrame) -> None:
         self.adopt()
@@ -176,10 +244,6 @@ class DirectPusher(GroupPusher):
         with self._lock:
             super()._stream_ended()
         self.adopt()
-
-    def _fetch_weights(self) -> None:
-        self.adopt()
-        self._owner.group_complete(self.group)
 
     def _start_over(self, step: GroupStep, enter: Callable[[], None]) -> None:
         self.adopt()

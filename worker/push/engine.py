@@ -107,6 +107,7 @@ class Engine:
         self.layout = Layout(model.spec)
         self.blocks = self.layout.blocks + model.parts
         """The number of blocks that a step updates. Each shard's table rows count as one more block."""
+        self.groups = model.groups
         self._feedback = ErrorFeedback(self.layout, codec) if isinstance(codec, GradientCodec) else None
         self.step = 0
         """The next step to compute. This rank has seen every block at this version."""

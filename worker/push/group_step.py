@@ -159,11 +159,12 @@ class GroupStep:
 
     def bundle(self) -> list[PushFrame]:
         """Return all unsent frames, marked so that they share one log entry with the position."""
-        frames = list(iter(self.next_frame, None))
-        for frame in frames[:-1]:
+        frames = []
+        while (frame := self.next_frame()) is not None:
             frame.bundled = True
-        for frame in frames[-1:]:
-            frame.position = self.position
+            frames.append(frame)
+        if frames:
+            frames[-1].bundled, frames[-1].position = False, self.position
         return frames
 
     def _frame(self, block: int) -> PushFrame:

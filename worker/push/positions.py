@@ -92,6 +92,8 @@ class Positions:
 
     def finish(self, step: int) -> None:
         """Note the end of a step whose position is `pending`."""
+        if self.pending is None:
+            return  # Ctrl-C interrupted the end of a direct push after this call.
         elastic = self._spec.mode is Mode.ELASTIC
         self._end(certain=not elastic or self._lease.step <= step)
         if elastic and self.pending is None:

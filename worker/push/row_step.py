@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame, PushKind
@@ -40,11 +39,13 @@ class RowStep(GroupStep):
         if self._frames_sent >= max(1, len(payloads)):
             return None
         self._frames_sent += 1
-        new_frame = partial(PushFrame, block=self._block, step=self.step, plan=self._control.plan)
-        if not payloads:
-            return new_frame(kind=PushKind.SKIP if self.kind is PushKind.SKIP else PushKind.EMPTY)
-        payload, crc = payloads[self._frames_sent - 1]
-        return new_frame(payload=payload, crc=crc, more=self._frames_sent < len(payloads))
+        frame = PushFrame(block=self._block, step=self.step, plan=self._control.plan)
+        if payloads:
+            frame.payload, frame.crc = payloads[self._frames_sent - 1]
+            frame.more = self._frames_sent < len(payloads)
+        else:
+            frame.kind = PushKind.SKIP if self.kind is PushKind.SKIP else PushKind.EMPTY
+        return frame
 
     def handle_answer(self, frame: BlockFrame) -> bool:
         if frame.block != self._block:

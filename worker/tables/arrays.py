@@ -68,8 +68,10 @@ def pair_of(table: TableSpec, pair: object, what: str) -> tuple[Keys, Flat]:
         raise InvalidArgument(cause, f"pass one row of {table.dim} values per key")
     if rows.size and rows.dtype.kind != "f":
         raise InvalidArgument(f"{what} of table {table.name!r}: expected floats, received {rows.dtype}")
-    with np.errstate(all="ignore"):  # Values that overflow float32 become infinite, and callers check for that.
-        return keys.reshape(-1), np.ascontiguousarray(rows, FLOAT).reshape(-1, table.dim)
+    if rows.dtype != FLOAT:
+        with np.errstate(all="ignore"):  # Values that overflow float32 become infinite, and callers check for that.
+            rows = rows.astype(FLOAT)
+    return keys.reshape(-1), np.ascontiguousarray(rows).reshape(-1, table.dim)
 
 
 def room_for_rows(keys: Any, dim: int) -> Any:

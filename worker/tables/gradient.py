@@ -82,18 +82,24 @@ class RowGradient:
 NO_ROWS = RowGradient()
 
 
+def row_limits(spec: ModelSpec, norm: float | None = None) -> list[float]:
+    """Return `row_limit` for each table."""
+    return [row_limit(spec, table, norm) for table in spec.tables]
+
+
 def summed_rows(
-    spec: ModelSpec, rows: Rows | None, *, partial: bool, step: int, norm: float | None = None
+    spec: ModelSpec, rows: Rows | None, *, partial: bool, step: int, limits: Sequence[float] | None = None
 ) -> RowGradient:
     """Validate the row gradients, and sum those with the same key. Raises InvalidArgument or NonFinite.
 
-    `norm` is as in `row_limit`.
+    `limits` is the result of `row_limits`, by default without clipping.
     """
     if rows is None and not spec.tables:
         return NO_ROWS
     rows = {} if rows is None else rows
     check_names("rows", rows, spec.tables)
-    if not partial and (missing := [repr(table.name) for table in spec.tables if table.name not in rows]):
+    if not partial and len(rows) < len(spec.tables):
+        missing = [repr(table.name) for table in spec.tables if table.name not in rows]
         raise InvalidArgument(
             f"rows: no keys and gradients for table {listed(missing, ', ')}",
             "pass rows={name: (keys, gradients)} for every table, or partial=True to leave a table unchanged",
@@ -108,8 +114,10 @@ def summed_rows(
             f"and step is {STEP_BYTES_MAX:,}",
             "nothing was sent; use smaller batches or more ranks",
         )
-    for table, batch in zip(spec.tables, batches, strict=True) if spec.non_finite is not NonFinite.ALLOW else ():
-        if batch is not None and (found := first_invalid_row(batch, limit := row_limit(spec, table, norm))) is not None:
+    if spec.non_finite is NonFinite.ALLOW:
+        return RowGradient(batches)
+    for table, batch, limit in zip(spec.tables, batches, limits or row_limits(spec), strict=True):
+        if batch is not None and (found := first_invalid_row(batch, limit)) is not None:
             if spec.non_finite is NonFinite.SKIP:
                 return RowGradient(skips=True)
             cause = f"gradient of step {step}: {found[1]} in table {table.name!r} at key {found[0]}"

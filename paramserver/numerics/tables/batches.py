@@ -56,7 +56,7 @@ class RowGradients:
         The buffers hold the hashes, the gradients and the counts, in that order.
         """
         arrays = (self.hashes, self.gradients, self.counts)
-        return [array.reshape(-1).view(np.uint8).data for array in arrays if array is not None]
+        return [array.ravel().data.cast("B") for array in arrays if array is not None]
 
     @classmethod
     def decode(cls, spec: TableSpec, buffer: Buffer, buckets: range | None = None) -> RowGradients:
@@ -129,7 +129,8 @@ def summed(spec: TableSpec, keys: Distinct, gradients: Flat) -> RowGradients:
 def sums_by_key(keys: Distinct, gradients: Flat, zero: float = -0.0) -> Flat:
     """Return one sum per distinct key. `gradients` is a contiguous matrix with one row per input key."""
     dim = gradients.shape[1]
-    sums = np.full((len(keys.hashes), dim), zero, FLOAT)  # -0.0 + x is x, even for x = -0.0
+    sums = np.empty((len(keys.hashes), dim), FLOAT)
+    sums.fill(zero)  # -0.0 + x is x, even for x = -0.0
     if kernels.native is not None:
         kernels.native.rows_add_at(dim, sums, keys.inverse, gradients)
         return sums

@@ -70,7 +70,7 @@ class LaneThreadPool:
 
     def while_small(self, lane: lanes.Lane, callbacks: LaneCallbacks) -> LaneTransport:
         """Serve a lane on the running event loop, and move it to threads after its first large frame."""
-        return _WhileSmall(lane, callbacks, self.carrier)
+        return WhileSmall(lane, callbacks, self.carrier)
 
     def _freed(self) -> None:
         self._dedicated -= 1
@@ -81,13 +81,15 @@ class LaneThreadPool:
             poller.post(poller.loop.stop)
 
 
-def on_this_loop(lane: lanes.Lane, callbacks: LaneCallbacks) -> _Shared:
+def on_this_loop(lane: lanes.Lane, callbacks: LaneCallbacks) -> _OnThisLoop:
     """Serve a lane on the running event loop. For small frames, this is faster than waking two threads."""
     loop = asyncio.get_running_loop()
-    return _Shared(lane, callbacks, loop, partial(notify, loop.call_soon))
+    return _OnThisLoop(lane, callbacks, loop, partial(notify, loop.call_soon))
 
 
-class _WhileSmall:
+class WhileSmall:
+    """A lane that the running event loop serves until its first large frame."""
+
     def __init__(
         self, lane: lanes.Lane, callbacks: LaneCallbacks, threads: Callable[[lanes.Lane, LaneCallbacks], LaneTransport]
     ) -> None:
@@ -101,6 +103,14 @@ class _WhileSmall:
         self._on_loop = on_this_loop(lane, replace(callbacks, received=received))
         self._carrier: LaneTransport = self._on_loop
         self._on_threads: Callable[[], LaneTransport] | None = partial(threads, lane, callbacks)
+
+    @property
+    def is_on_loop(self) -> bool:
+        return self._carrier is self._on_loop
+
+    def send_at_once(self, header: bytes) -> bool:
+        """Send a frame without a payload, and without the `sent` callback. Return False if it must use `send`."""
+        return self._carrier is self._on_loop and self._on_loop.send_at_once(header)
 
     def start(self) -> None:
         self._carrier.start()
@@ -242,8 +252,7 @@ class _Shared:
             return
         try:
             while not self._full:
-                count = self._socket.recv_into(self._into, 0, socket.MSG_WAITALL)
-                if not count:
+                if not (count := self._receive()):
                     self._end(lanes.LaneBroken(lanes.CUT_SHORT) if self._within_frame else None)
                     return
                 self._within_frame = True
@@ -254,6 +263,10 @@ class _Shared:
                 self._read_stall.waiting()
         except Exception as error:
             self._end(error)
+
+    def _receive(self) -> int:
+        """Fill a part of the next buffer, and return the number of bytes."""
+        return self._socket.recv_into(self._into, 0, socket.MSG_WAITALL)
 
     def _stop_reading(self) -> None:
         if self._reading:
@@ -324,3 +337,57 @@ class _Shared:
         self._buffers, self._into = iter(()), memoryview(b"")
         self._callbacks = LaneCallbacks(received=lambda *_: None, ended=lambda _: None)
         self._read_stall = self._write_stall = _Stall(self._loop, 0, lambda: None)
+
+
+class _OnThisLoop(_Shared):
+    """A lane that the server's own loop polls. It reads ahead, so that small frames need only one system call."""
+
+    _unread = memoryview(b"")
+
+    def taken(self) -> None:
+        self._resume()
+
+    def send_at_once(self, header: bytes) -> bool:
+        if self._unsent or self._write_ended:
+            return False
+        (data,) = parts = lanes.framed(header, b"")
+        try:
+            if self._socket.sendmsg(parts) < len(data):
+                raise BlockingIOError  # Earlier responses fill the socket's buffer, so the client has stopped reading.
+        except OSError as error:
+            self._write_failed(error)
+        return True
+
+    def detach(self) -> bool:
+        return not self._unread and super().detach()
+
+    def _resume(self) -> None:
+        super()._resume()
+        if self._unread and not self._full and not self._told:
+            self._readable()
+
+    def _readable(self) -> None:
+        if not self._full and not self._within_frame and self._deliver_small():
+            return
+        super()._readable()
+
+    def _deliver_small(self) -> bool:
+        """Deliver the next frame without a copy if all of it has arrived. Return False to continue as usual."""
+        try:
+            self._unread = self._unread or lanes.read_ahead(self._socket)
+            if (found := lanes.first_frame(self._unread)) is None:
+                return False
+            header, payload, rest = found
+            self._unread, self._full = rest or _OnThisLoop._unread, True
+            self._callbacks.received(header, payload)
+        except BlockingIOError:
+            pass
+        except Exception as error:
+            self._end(error)
+        return True
+
+    def _receive(self) -> int:
+        if not (count := min(len(self._into), len(self._unread))):
+            return super()._receive()
+        self._into[:count], self._unread = self._unread[:count], self._unread[count:]
+        return count

@@ -31,9 +31,9 @@ from paramserver.net import lanes
 from paramserver.net.lane_threads import LaneCallbacks, notify
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import StreamLoad
-from paramserver.server.rpc.lane_pool import LaneThreadPool, LaneTransport
+from paramserver.server.rpc.lane_pool import LaneThreadPool, LaneTransport, WhileSmall
 from paramserver.server.rpc.outbox import StreamOutbox
-from paramserver.server.shard.leader.streams import ArrivedFrames, Stream
+from paramserver.server.shard.leader.streams import ArrivedFrames, RankStream, Stream
 from paramserver.wire.frames import PushFrame, block_header, join_push
 
 log = logging.getLogger(__name__)
@@ -238,6 +238,8 @@ class PushLane:
         the loop learns of sent replies the next time that it wakes for another reason.
         """
         self._threads = carrier(lane, LaneCallbacks(received=self._received, sent=self._sent, ended=self._ended))
+        self._small = self._threads if isinstance(self._threads, WhileSmall) else None
+        self._stream = stream
         self._arrived = ArrivedFrames(
             stream,
             may=lambda: outbox.listener is not None and outbox.room.is_set(),
@@ -276,6 +278,23 @@ class PushLane:
             self._send_replies()
             self._arrived.deliver_queued()
 
+    def _offer_at_once(self, frame: PushFrame) -> bool:
+        """Pass a plain push to the leader without the queues, if the event loop itself has received it."""
+        small, stream, outbox = self._small, self._stream, self._outbox
+        if small is None or not small.is_on_loop or not isinstance(stream, RankStream) or outbox.next() is not None:
+            return False
+        if not stream.offer_at_once(frame, self._respond_at_once):
+            return False
+        self._offered(outbox, self._load, frame)
+        small.taken()
+        return True
+
+    def _respond_at_once(self, header: bytes) -> bool:
+        if self._small is None or self._outbox.finished or not self._small.send_at_once(header):
+            return False
+        self._outbox.unanswered -= 1
+        return True
+
     @staticmethod  # A reference cycle through `_arrived` would keep a closed lane's frames in memory.
     def _offered(outbox: StreamOutbox, load: StreamLoad, frame: PushFrame) -> None:
         outbox.unanswered += not frame.more
@@ -299,7 +318,8 @@ class PushLane:
         frame = join_push(header, payload)
         if frame.hello is not None:
             raise invalid("hello", "no hello on a data connection (lane)", "another one")
-        self._notify(partial(self._arrived.add, frame))
+        if not self._offer_at_once(frame):
+            self._notify(partial(self._arrived.add, frame))
 
     def _ended(self, problem: Exception | None) -> None:
         if problem is None:

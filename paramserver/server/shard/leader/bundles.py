@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 
-from paramserver.common.errors import Reason, invalid
+from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.server.shard.machine.commands import encode
 from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.rank_values import KEYS_MAX, PutState
@@ -36,18 +36,20 @@ def check_bundle(shard: Shard, frames: Sequence[PushFrame]) -> None:
     if len(frames) > BUNDLE_BLOCKS_MAX or sum(logged_bytes(info, one) for one in frames) > BUNDLE_BYTES_MAX:
         limits = f"at most {BUNDLE_BLOCKS_MAX} blocks and {BUNDLE_BYTES_MAX} bytes"
         raise invalid("bundled", limits, "more", reason=Reason.TOO_LARGE)
-    if last.position:
-        _check_position(shard, last)
+    if last.position and (problem := position_problem(shard, last)):
+        raise problem
 
 
-def _check_position(shard: Shard, frame: PushFrame) -> None:
+def position_problem(shard: Shard, frame: PushFrame) -> Refusal | None:
+    """Return the reason to reject the frame's position, or None."""
     if frame.bundled or shard.info.index_of(0) is None:
-        raise invalid("position", "the last frame of a bundle, in the group of block 0", f"block {frame.block}")
+        return invalid("position", "the last frame of a bundle, in the group of block 0", f"block {frame.block}")
     if len(frame.position) > BUNDLED_POSITION_BYTES_MAX:
         limit = f"at most {BUNDLED_POSITION_BYTES_MAX} bytes"
-        raise invalid("position", limit, f"{len(frame.position)} bytes", reason=Reason.TOO_LARGE)
+        return invalid("position", limit, f"{len(frame.position)} bytes", reason=Reason.TOO_LARGE)
     if POSITION_KEY not in shard.values.tracked and len(shard.values.tracked) >= KEYS_MAX:
-        raise invalid("position", f"at most {KEYS_MAX} kinds of state", "one more", reason=Reason.TOO_LARGE)
+        return invalid("position", f"at most {KEYS_MAX} kinds of state", "one more", reason=Reason.TOO_LARGE)
+    return None
 
 
 def position_command(hello: Hello, step: int, value: bytes) -> bytes:

@@ -14,10 +14,10 @@ from paramserver.server.shard.leader.aggregation import GradientAggregator, outl
 from paramserver.server.shard.leader.initialization import Initialization, already_open, stream_open
 from paramserver.server.shard.leader.proposer import AggregatorHost
 from paramserver.server.shard.leader.responses import view_changed
-from paramserver.server.shard.leader.streams import InitialStream, RankStream, Sink, Stream, StreamState
+from paramserver.server.shard.leader.streams import InitialStream, RankStream, SendHeader, Sink, Stream, StreamState
 from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.reads.blocks import not_open, stale_epoch, unknown_model
-from paramserver.wire.frames import Hello
+from paramserver.wire.frames import Hello, PushFrame
 
 
 class StreamRegistry:
@@ -82,6 +82,11 @@ class StreamRegistry:
             elif isinstance(stream, RankStream):
                 self._aggregators[stream.hello.model].process_pending_frame(stream)
         self._leader.effects.flush()
+
+    def offered_at_once(self, stream: RankStream, frame: PushFrame, send: SendHeader) -> bool:
+        admitted = self._aggregators[stream.hello.model].admit_plain(stream, frame, send)
+        self._leader.effects.flush()
+        return admitted
 
     def closed(self, stream: Stream) -> None:
         if stream.state is not StreamState.ENDED:

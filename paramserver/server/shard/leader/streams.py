@@ -25,6 +25,8 @@ from paramserver.wire.frames import BlockFrame, Hello, PushFrame, PushKind
 from paramserver.wire.table_frames import CONTRIBUTION_BYTES_MAX
 
 Admitted: TypeAlias = Callable[[], None]
+SendHeader: TypeAlias = Callable[[bytes], bool]
+"""Sends an encoded response without a payload at once. It returns False if the response must use the `Sink`."""
 
 
 class Sink(Protocol):
@@ -52,6 +54,8 @@ class StreamOwner(Protocol):
     """The methods of the leader that a stream calls."""
 
     def offered(self, stream: Stream) -> None: ...
+
+    def offered_at_once(self, stream: RankStream, frame: PushFrame, send: SendHeader) -> bool: ...
 
     def closed(self, stream: Stream) -> None: ...
 
@@ -142,6 +146,11 @@ class RankStream(Stream):
     """The frames that wait for the last frame of their bundle."""
     _begun: Sequence[PushFrame] = ()
     _begun_bytes = 0
+
+    def offer_at_once(self, frame: PushFrame, send: SendHeader) -> bool:
+        """Return True if the leader has admitted the frame as a plain push. Otherwise, `offer` the frame."""
+        is_idle = self.pending is None and not self.rewinding and not self._begun
+        return is_idle and self.state is StreamState.OPEN and self._leader.offered_at_once(self, frame, send)
 
     def expect_rewind(self) -> None:
         """Drop frames until the rank's REWIND arrives, and then treat the stream as new."""

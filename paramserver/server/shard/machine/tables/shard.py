@@ -205,12 +205,13 @@ class TableShard(Shard):
         return ReadPush(command, [None if batch is None else RowUpdate(batch, divisor, rate) for batch, rate in pairs])
 
     def apply_pushes(self, index: int, pushes: Sequence[ReadPush]) -> BlockVersion:
-        if index == self._part:
-            for position, store in enumerate(self.stores):
-                store.apply_each([push.rows[position] if push.rows else None for push in pushes])
-            for push in pushes if self._pieces else ():
-                self._pieces.pop(push.command.contributors, None)
-        return super().apply_pushes(index, pushes)
+        if index != self._part:
+            return super().apply_pushes(index, pushes)
+        for position, store in enumerate(self.stores):
+            store.apply_each([push.rows[position] if push.rows else None for push in pushes])
+        for push in pushes:
+            self._pieces.pop(push.command.contributors, None)
+        return self._pass_over_all(index, [push.command for push in pushes])
 
     def _sender(self, contributors: int) -> int:
         """Return the key for pending pieces. In an asynchronous model, the pieces of different ranks may interleave."""

@@ -18,6 +18,7 @@ from paramserver.model.spec import Mode
 from paramserver.numerics.optimizers import adam
 from paramserver.numerics.tables.batches import summed
 from paramserver.numerics.tables.keys import distinct
+from paramserver.server.shard.leader.plain_rows import PlainRows
 from paramserver.server.shard.leader.sum_kinds import sum_of
 from paramserver.server.shard.machine.batches import BATCH, BUNDLES, encode_batch, split_batch
 from paramserver.server.shard.machine.commands import PinShard, encode
@@ -276,6 +277,47 @@ def test_no_bundle_is_logged_while_a_node_lacks_bundles():
     node.leader.lacking = lambda _: [3]
     rank.push(1, 0, position=b"later")
     assert (pending_pushes(node), rank.replies.refusal.reason) == ([], Reason.NOT_READY)
+
+
+def leader_of_a_table():
+    table = paramserver.table(4, paramserver.adagrad(0.1), max_rows=30, buckets=1).named("ids")
+    spec = replace(kit.model_spec(ranks=RANKS, blocks=1, mode=Mode.SSP, staleness=1), tensors=(), tables=(table,))
+    create, *opening = kit.opening_commands(spec)
+    log = kit.Log()
+    log.add(replace(create, parts=1), *opening)
+    node = kit.Node(log)
+    node.lead()
+    return node, [kit.Rank(node, spec, rank) for rank in range(RANKS)]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_plain_pushes_give_the_entries_and_responses_of_ordinary_ones(seed, monkeypatch):
+    """Some pushes are repeated, ahead, corrupt or not finite, and some ranks wait for the staleness limit."""
+
+    def run():
+        source, values, sent = random.Random(seed), np.random.default_rng(seed), []
+        node, ranks = leader_of_a_table()
+        for _ in range(60):
+            rank, shard = source.choice(ranks), node.machine.shards[kit.MODEL]
+            gradients = values.standard_normal((5, 4), "f") * source.choice([1] * 40 + [np.inf])
+            payload = b"".join(pack([summed(rank.spec.tables[0], distinct(values.integers(20, size=5)), gradients)]))
+            step = max(0, shard.block_versions[0].clocks[rank.rank] + source.choice([0] * 20 + [-1]))
+            crc, position = crc32c(payload) ^ (source.random() < 0.02), source.choice((b"", b"here"))
+            if rank.replies.refusal is not None:
+                sent.append((rank.replies.seen, rank.replies.refusal.message))
+                ranks[rank.rank] = rank = kit.Rank(node, rank.spec, rank.rank)
+            rank.send(PushFrame(step=step, payload=payload, crc=crc, position=position))
+            sent += [bytes(entry.payload) for entry, _ in node.log.pending]
+            if source.random() < 0.6:
+                node.settle()
+        return sent, [rank.replies.seen for rank in ranks]
+
+    commands, command = [], PlainRows.command
+    monkeypatch.setattr(PlainRows, "command", lambda *given: commands.append(command(*given)) or commands[-1])
+    plain = run()
+    monkeypatch.setattr(PlainRows, "fits", lambda *_: False)
+    assert any(commands)
+    assert plain == run()
 
 
 def test_a_batch_that_a_busy_log_rejected_is_proposed_again():
