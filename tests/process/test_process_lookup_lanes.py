@@ -47,10 +47,10 @@ def sent(monkeypatch):
     """The server of each request for rows that this process sends on a lane, or "gRPC". No lane times out."""
     requests, begin, ask = [], LaneLink._begin, RowReader._ask
 
-    def noted(link, request, response_bytes):
+    def noted(link, request, *rest):
         if not decode_request(request).flags & PROBE:
             requests.append(link.address)
-        return begin(link, request, response_bytes)
+        return begin(link, request, *rest)
 
     monkeypatch.setattr(prepared_lookups, "SILENCE_S", 60)
     monkeypatch.setattr(LaneLink, "_begin", noted)

@@ -257,7 +257,10 @@ class PreparedRowReader(RowReader):
     # --- on any thread
 
     def _patience_s(self, left_s: float) -> float:
-        return min(left_s, max(min(SILENCE_S, left_s / 2), min(3 * self._slowest_s, SILENCE_MOST_S)))
+        usual_s = SILENCE_S if left_s > 2 * SILENCE_S else left_s / 2
+        if 3 * self._slowest_s < usual_s:
+            return usual_s
+        return min(3 * self._slowest_s, SILENCE_MOST_S, left_s)
 
     def _note_duration(self, duration_s: float) -> None:
         self._slowest_s = max(duration_s, 0.9 * self._slowest_s)

@@ -22,6 +22,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.prepared import DECLINED, ROWS_BYTES_MAX, STREAM_ROWS_BYTES_MAX, WORD, size_of
 from paramserver.worker.transport.network import StreamEnded
 
+ZEROED_BYTES_MAX = 32 << 10
 _NOTHING = memoryview(b"")
 
 
@@ -60,8 +61,8 @@ class LaneLink:
         """Send a request on this thread. `response_bytes` is the size of the response, unless it is declined."""
         if patience_s != self._patience_s:
             self._set_patience(patience_s)
-        self._begin(request, response_bytes)
         try:
+            self._begin(request, response_bytes, 0)
             while self._unsent:
                 lanes.advance(self._unsent, self._socket.sendmsg(self._unsent))
         except BlockingIOError:
@@ -70,32 +71,34 @@ class LaneLink:
     def receive_now(self, patience_s: float, deadline_s: float) -> memoryview:
         """Wait for the response on this thread, but not beyond `deadline_s` of the monotonic clock."""
         try:
-            while self.owes:
+            while True:
                 if (left_s := deadline_s - monotonic()) < patience_s:
                     self._set_patience(left_s)
-                self._receive_some(0)
+                if (response := self._receive_some(0)) is not None:
+                    return response
         except BlockingIOError:
             raise Silent from None
-        return self._take_response()
 
     async def send(self, request: bytes, response_bytes: int, patience_s: float) -> None:
-        self._begin(request, response_bytes)
+        try:
+            self._begin(request, response_bytes, socket.MSG_DONTWAIT)
+        except BlockingIOError:
+            self._unsent = [memoryview(request)]
         while self._unsent:
-            try:
+            await self._ready(patience_s, writes=True)
+            with contextlib.suppress(BlockingIOError):
                 lanes.advance(self._unsent, self._socket.sendmsg(self._unsent, (), socket.MSG_DONTWAIT))
-            except BlockingIOError:
-                await self._ready(patience_s, writes=True)
 
     async def receive(self, patience_s: float) -> memoryview:
         """Wait for the response. After `Silent` or a cancellation, another call continues where this one stopped."""
         if self._unsent:
             raise lanes.LaneBroken("the request was sent only in part")
-        while self.owes:
+        while True:
             try:
-                self._receive_some(socket.MSG_DONTWAIT)
+                if (response := self._receive_some(socket.MSG_DONTWAIT)) is not None:
+                    return response
             except BlockingIOError:
                 await self._ready(patience_s, writes=False)
-        return self._take_response()
 
     def close(self) -> None:
         """Close the link. Call this on the event loop."""
@@ -107,24 +110,30 @@ class LaneLink:
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
         self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDTIMEO, limit)
 
-    def _begin(self, request: bytes, response_bytes: int) -> None:
-        self.owes, self._unsent = True, [memoryview(request)]
-        self._response, self._received = np.empty(response_bytes, np.uint8).data, 0
+    def _begin(self, request: bytes, response_bytes: int, flags: int) -> None:
+        """Send as much of a request as the socket accepts, and leave the rest in `_unsent`."""
+        self.owes, self._received = True, 0
+        # Unlike a bytearray, a NumPy array is not filled with zeros, but it takes longer to create.
+        large = response_bytes > ZEROED_BYTES_MAX
+        self._response = memoryview(np.empty(response_bytes, np.uint8).data if large else bytearray(response_bytes))
+        if (sent := self._socket.send(request, flags)) < len(request):
+            self._unsent = [memoryview(request)[sent:]]
 
-    def _receive_some(self, flags: int) -> None:
-        count = self._socket.recv_into(self._response[self._received :], 0, flags)
+    def _receive_some(self, flags: int) -> memoryview | None:
+        """Receive once, and return the response if it is complete."""
+        response, received = self._response, self._received
+        count = self._socket.recv_into(response[received:] if received else response, 0, flags)
         if not count:
             raise lanes.LaneBroken("the server closed the connection")
-        self._received += count
-        if self._received >= WORD:
-            size = size_of(self._response)
-            if not self._received <= size <= len(self._response):
-                raise lanes.LaneBroken(f"a response of {size} bytes does not fit the request")
-            self.owes = self._received < size
-
-    def _take_response(self) -> memoryview:
-        response, self._response = self._response, _NOTHING
-        return response[: self._received]
+        self._received = received = received + count
+        if received < len(response):
+            if received < WORD or received < size_of(response) <= len(response):
+                return None
+            response = response[:received]
+        if size_of(response) != received:
+            raise lanes.LaneBroken(f"a response of {size_of(response)} bytes does not fit the request")
+        self.owes, self._response = False, _NOTHING
+        return response
 
     async def _ready(self, patience_s: float, *, writes: bool) -> None:
         loop, descriptor = asyncio.get_running_loop(), self._socket.fileno()

@@ -45,11 +45,11 @@ def mixed(values: Hashes) -> Hashes:
 
 def hashed(keys: Keys) -> Hashes:
     """Return the hashes of integer keys as a flat array."""
-    flat = np.ascontiguousarray(keys, np.int64).reshape(-1)
+    keys = np.ascontiguousarray(keys, np.int64)
     if kernels.native is None:
-        return mixed(flat.view(HASH))
-    hashes = np.empty(len(flat), HASH)
-    kernels.native.rows_hash(flat, hashes)
+        return mixed(keys.reshape(-1).view(HASH))
+    hashes = np.empty(keys.size, HASH)
+    kernels.native.rows_hash(keys, hashes)
     return hashes
 
 

@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from paramserver.numerics.tables.keys import HASH, Distinct, hashed, unhashed
+from paramserver.numerics.tables.spec import TableSpec
 from paramserver.worker.api.arguments import check_version
 from paramserver.worker.api.model.following import copied_keys
 from paramserver.worker.api.model.handle import Handle
@@ -24,7 +25,8 @@ from paramserver.worker.types.consistency import ANY, Consistency
 
 REPEATED_VALUES_MAX = 1 << 14
 """Up to this many values of a table, receiving a row twice costs less than finding the repeated keys."""
-_NO_HASHES = np.empty(0, HASH)
+_KEY = np.dtype(np.int64)
+NO_HASHES = np.empty(0, HASH)
 
 
 class TableRows(dict[str, Any]):
@@ -53,9 +55,8 @@ class Lookup:
 
     def __init__(self, model: Handle, keys: Mapping[str, Any], want: PullTarget | None) -> None:
         model.check()
-        self._following, self._want = model.following, want
-        self.what = f"lookup in {model.name!r}"
-        if not isinstance(keys, dict | Mapping):
+        self._following, self.want = model.following, want
+        if not isinstance(keys, Mapping):
             check_names("keys", keys, ())
         self._given = dict(keys)
         self._keys = with_host_arrays(self._given, "keys", depth=1)
@@ -71,7 +72,7 @@ class Lookup:
             plain = {name: unhashed(own.hashes) if isinstance(own, Distinct) else own for name, own in keys.items()}
             self._merged = MergedKeys(plain, tables, engine.rows.places)
             keys = self._merged.keys
-        self.hashes = [_NO_HASHES] * len(tables)
+        self.hashes = [NO_HASHES] * len(tables)
         self.values = 0
         """The number of values in the result."""
         self._asked: list[tuple[str, int, Distinct | None, tuple[int, ...]]] = []
@@ -83,7 +84,7 @@ class Lookup:
             else:
                 array = keys_of(table, given)
                 count, shape = array.size, array.shape
-                if count >= KEYS_MIN or count * table.dim > REPEATED_VALUES_MAX:
+                if not are_few(array, table):
                     found = distinct_again(table, array)
                 self.hashes[position] = hashed(array) if found is None else found.hashes
             self.values += count * table.dim
@@ -94,21 +95,11 @@ class Lookup:
         if self.engine.rank is None:
             self._keys = copied_keys(self._keys, self.engine.model.spec.tables)
 
-    def read_now(self, left_s: float) -> LookupResult | None:
-        """Read the rows on the calling thread while no step is in flight. Return None if the caller must use `read`."""
-        engine = self.engine
-        engine.check()
-        want = engine.rows_target(self._want)
-        if engine.rank is None:
-            self._want = want  # If this lookup is due to confirm its state, `read` must do so too.
-        found = engine.rows.read_now(self.hashes, want, left_s)
-        return None if found is None else engine.note_rows(found)
-
     async def read(self) -> LookupResult:
         async def attempt(engine: Engine) -> LookupResult:
             if engine is not self.engine:
                 self._prepare(engine)
-            return await engine.read_rows(self.hashes, self._want)
+            return await engine.read_rows(self.hashes, self.want)
 
         return await self._following.read(self._given, attempt)
 
@@ -130,6 +121,13 @@ class Lookup:
             if type(given) is not np.ndarray:
                 rows[name] = filled[name] if name in filled else like(given, rows[name])
         return TableRows(rows, found.version, found.age_ms, found.confirmed)
+
+
+def are_few(keys: Any, table: TableSpec) -> bool:
+    """Return whether these are valid NumPy keys that a lookup sends as they are, without finding the repeated ones."""
+    if type(keys) is not np.ndarray or keys.dtype != _KEY:
+        return False
+    return keys.size < KEYS_MIN and keys.size * table.dim <= REPEATED_VALUES_MAX
 
 
 def wanted(version: int | None, min_version: int | None, consistency: Consistency | None) -> PullTarget | None:
