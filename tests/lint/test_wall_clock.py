@@ -31,6 +31,7 @@ ALLOWED = {
     "paramserver/server/waiting_room.py": "dates a founding, which only servers of 0.10.0 compare",
     "paramserver/admin/certificates.py": "dates certificates",
     "paramserver/admin/backup.py": "raises lock tokens by the time since a backup",
+    "paramserver/admin/backup_checks.py": "checks that a restore could raise the lock tokens",
     "worker/publish/runs/writer.py": "dates a run's versions",
     "worker/publish/runs/file_store.py": "dates a run's versions",
     "paramserver/cli/models/runs.py": "shows the age of a run's versions",
