@@ -27,8 +27,12 @@ from tests.unit.worker.device.helpers import keep_busy
 pytestmark = pytest.mark.cupy
 
 NO_DEVICE_ARRAYS = {
+    "Batch.skip(reason)": "it is only logged",
     "Future.add_done_callback(function)": "the result of a callback is ignored",
+    "Source.read": "its events reach the script untouched",
     "Weights.torch": "it returns tensors on the CPU",
+    "hash_keys": "it returns keys in host memory",
+    "hash_keys(strings)": "a GPU array cannot hold strings",
     "load_weights": "it reads a file into host memory",
     "read_columns": "it reads a file into host memory",
     "read_columns(columns)": "its functions parse text",

@@ -12,11 +12,13 @@ from paramserver.cli.jobs.launcher.coordinator import Connection, Coordinator
 from paramserver.cli.jobs.launcher.rendezvous import Rendezvous
 from paramserver.cli.jobs.launcher.together import JobTogether
 
+LIMITS = {"max_restarts": 3, "restart_window_s": None}
+
 
 def test_remote_launcher_may_connect_before_the_local_one():
     """Node rank 1 finds the coordinator's port before node rank 0 has attached. It still receives the start order."""
     with (
-        closing(Coordinator(SimpleNamespace(nodes=2), timeout_s=600)) as coordinator,
+        closing(Coordinator(SimpleNamespace(nodes=2, **LIMITS), timeout_s=600)) as coordinator,
         selectors.DefaultSelector() as selector,
         closing(Connection(socket.create_connection(("127.0.0.1", coordinator.port)), selector)) as remote,
     ):
@@ -72,7 +74,7 @@ def test_launcher_uses_the_published_address_if_the_name_leads_only_to_the_serve
         port = listener.getsockname()[1]
         closed.bind(("127.0.0.2", port))
         place, agent = Mock(hosts=("127.0.0.2:7101",)), Mock(coordinator=("127.0.0.1", port, "token"))
-        lines, plan = [], Mock(nodes=1, node_rank=1)
+        lines, plan = [], Mock(nodes=1, node_rank=1, **LIMITS)
         job = JobTogether(plan, (), lines.append, (), None, lambda: _locate(place, None, agent), 600)
         with job._selector:
             job._connect()
@@ -85,7 +87,7 @@ def test_node_rank_0_gives_its_own_workers_the_published_address(monkeypatch):
     """With hostNetwork, the pod's own name also leads to its Service."""
     monkeypatch.delenv("MASTER_ADDR", raising=False)
     place, agent, own = Mock(hosts=("train-0:7101",)), Mock(coordinator=("127.0.0.1", 1, "token")), Mock()
-    job = JobTogether(Mock(nodes=1), (), print, (), own, lambda: _locate(place, own, agent), 600)
+    job = JobTogether(Mock(nodes=1, **LIMITS), (), print, (), own, lambda: _locate(place, own, agent), 600)
     with job._selector:
         job._connect()
     assert job._master_address == "127.0.0.1"

@@ -97,6 +97,7 @@ def test_every_call_in_a_forked_child_raises_forked() -> None:
             "Model.step": lambda: model.step,
             "Model.rounds": lambda: next(model.rounds(9)),
             "Model.steps": lambda: next(model.steps(9)),
+            "Model.stream": lambda: model.stream(paramserver.FileSource("events")),
             "Future.result": future.result,
             "Future.done": future.done,
             "Future.exception": future.exception,
