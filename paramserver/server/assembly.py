@@ -48,6 +48,7 @@ from paramserver.server.rpc.orders import Orders
 from paramserver.server.rpc.pull import PullService
 from paramserver.server.rpc.reader.direct import DirectRows
 from paramserver.server.rpc.reader.models import Names
+from paramserver.server.rpc.reader.probes import Probes
 from paramserver.server.rpc.reader.replicas import Replicas
 from paramserver.server.rpc.reader.routing import Router
 from paramserver.server.rpc.reader.service import ReaderService
@@ -228,9 +229,10 @@ class Assembly:
         )
         router, rows, pace = Router(self.groups, network.unary), self.data.rows, self.data.pace
         names = Names(catalogue, freshness, router)
+        self._probes = Probes(self.groups, freshness, network.unary)
         self._reader = ReaderService(
             names=names,
-            direct=DirectRows(names, router, freshness, rows, pace, self.load),
+            direct=DirectRows(names, router, freshness, self._probes, rows, pace, self.load),
             replicas=Replicas(router, puller, rows, pace, self.load, cluster),
             room=self.data.writing,
             pace=pace,
@@ -297,6 +299,7 @@ class Assembly:
             WatchService(
                 self.board, self._watchers, node=me.node, address=me.address, cluster=me.cluster, zone=me.zone
             ).handlers(clients),
+            self._probes.handlers(nodes),
             self.admin.handlers(nodes, joining),
             self._internal.handlers(nodes, self._consulted, None if joining is None else joining.join),
         )

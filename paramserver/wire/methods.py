@@ -11,6 +11,8 @@ STUBS: dict[str, Any] = {
     service: stubs for stubs in (paramserver_pb2, reader_pb2) for service in stubs.DESCRIPTOR.services_by_name
 }
 """The module with the messages of each service."""
+PROBE = "/paramserver.v1.Quorum/Probe"
+"""The stream on which a node sends the probes of its quorum reads. Only nodes call it, so no `.proto` file has it."""
 
 
 class Role(IntEnum):

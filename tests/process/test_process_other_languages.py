@@ -20,7 +20,7 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.net.channels import open_channel
 from paramserver.net.one_cluster import NAME_VARIABLE
 from paramserver.numerics.tables.spec import Member
-from paramserver.v1.reader_pb2 import GetRowsRequest, TableKeys
+from paramserver.v1.reader_pb2 import GetRowsRequest, GetTensorsRequest, TableKeys
 from paramserver.v1.reader_pb2_grpc import ReaderStub
 from paramserver.v1.standard.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from paramserver.v1.standard.health_pb2_grpc import HealthStub
@@ -40,6 +40,12 @@ SGD = paramserver.sgd(1.0)
 @pytest.fixture(scope="module")
 def cluster():
     with Cluster(options=ServerOptions(flags=(*SMALL.flags, *CALM))) as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def named():
+    with Cluster(1, options=ServerOptions(flags=(*SMALL.flags, *CALM, "--cluster-name", "production"))) as running:
         yield running
 
 
@@ -191,19 +197,32 @@ def test_the_commands_of_the_example(cluster, client):
 
 
 @needs_node
-def test_the_example_skips_the_servers_of_another_cluster(cluster, client):
+def test_the_example_skips_the_servers_of_another_cluster(cluster, client, named):
     """The first address belongs to a cluster without a name, which has a model of the same name."""
     counter(client, "twice", paramserver.asp())
-    with Cluster(1, options=ServerOptions(flags=(*SMALL.flags, *CALM, "--cluster-name", "production"))) as named:
-        with paramserver.connect(named.endpoints, timeout=100) as other:
-            model = counter(other, "twice", paramserver.asp())
-            model.tables["ids"].write([7], np.float32([[1, 2, 3]]))
-            both, production = f"{cluster.addresses[1]},{named.endpoints}", {NAME_VARIABLE: "production"}
-            assert json.loads(run_main(both, "rows", "twice", "ids", "7", **production).stdout)["rows"] == [[1, 2, 3]]
-            assert run_main(both, "train", "twice", "0", "1", **production).returncode == 0
-            assert (model.pull(consistency=LINEARIZABLE)["w"] == 1).all()
+    with paramserver.connect(named.addresses[1], timeout=100) as other:
+        model = counter(other, "twice", paramserver.asp())
+        model.tables["ids"].write([7], np.float32([[1, 2, 3]]))
+        both, production = f"{cluster.addresses[1]},{named.addresses[1]}", {NAME_VARIABLE: "production"}
+        assert json.loads(run_main(both, "rows", "twice", "ids", "7", **production).stdout)["rows"] == [[1, 2, 3]]
+        assert run_main(both, "train", "twice", "0", "1", **production).returncode == 0
+        assert (model.pull(consistency=LINEARIZABLE)["w"] == 1).all()
     for words in (("tensors", "twice"), ("train", "twice", "0", "1")):
         assert "production" in run_main(cluster.endpoints, *words, **production).stderr
+
+
+def test_a_server_without_replicas_serves_the_largest_response(named):
+    """Its calls to the other server must each fit one frame, and its response must fit gRPC's default limit."""
+    initial, keys = {"w": np.arange(990_000, dtype=np.float32)}, np.arange(1000)
+    with paramserver.connect(named.addresses[1], timeout=100) as client:
+        tables = {"wide": paramserver.table(1000, SGD, max_rows=10)}
+        model = client.model("large", initial, optimizer=SGD, initial=initial, tables=tables)
+        expected = model.tables["wide"].lookup(keys)
+    assert named.command("node", "add", f"2={named.join(2)}").returncode == 0
+    with open_channel(named.addresses[2]) as channel:
+        stub, asked = ReaderStub(channel), [TableKeys(table="wide", keys=keys.tolist())]
+        assert stub.GetRows(GetRowsRequest(model="large", tables=asked)).tables[0].values == expected.ravel().tolist()
+        assert stub.GetTensors(GetTensorsRequest(model="large")).tensors[0].values == initial["w"].tolist()
 
 
 def test_one_stream_serves_pipelined_requests_in_order(cluster, client):

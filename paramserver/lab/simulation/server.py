@@ -119,6 +119,12 @@ class SimulatedUnaryClient(UnaryClient):
             await self._caller.unary(node_of(address), name, request.SerializeToString(), timeout_s, metadata)
         )
 
+    async def exchange(
+        self, address: str, method: str, request: Message, answer: type[Answer], timeout_s: float
+    ) -> Answer:
+        data = request.SerializeToString()
+        return answer.FromString(await self._caller.unary(node_of(address), method, data, timeout_s, self._named()))
+
 
 class _Everybody:
     """A mock of `hosting.Peers`. All simulated nodes can already reach each other."""

@@ -64,6 +64,8 @@ class UnaryClient:
         self._named = named
         self.patience = patience
         self._channels = Channels(dial, open_channel)
+        self._streams: dict[tuple[str, str], Any] = {}
+        """The open streams of `exchange` that are not in use, by address and method."""
 
     async def call(
         self,
@@ -91,6 +93,28 @@ class UnaryClient:
             return answer.FromString(data)
         except grpc.aio.AioRpcError as error:
             raise refusal_of(error) from None
+
+    async def exchange(
+        self, address: str, method: str, request: Message, answer: type[Answer], timeout_s: float
+    ) -> Answer:
+        """Like `call`, for a streaming method that responds once to each request. Reusing the stream saves CPU time."""
+        stream: Any = self._streams.pop((address, method), None)
+        if stream is None or stream.done():
+            stream = self._channels.to(address).stream_stream(method)(metadata=self._named())
+        data: Any = grpc.aio.EOF
+        try:
+            async with asyncio.timeout(timeout_s * self.patience):
+                await stream.write(request.SerializeToString())
+                data = await stream.read()
+        except (grpc.aio.AioRpcError, asyncio.InvalidStateError, TimeoutError):
+            pass
+        finally:
+            if data is grpc.aio.EOF:
+                stream.cancel()  # A late response must never be taken for that of the next request.
+        if data is grpc.aio.EOF:
+            raise Refusal.from_detail("UNAVAILABLE", f"{address} has not responded on the stream {method}", None)
+        self._streams[address, method] = stream
+        return answer.FromString(data)
 
     async def close(self) -> None:
         await self._channels.close()

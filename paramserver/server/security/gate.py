@@ -23,7 +23,7 @@ from paramserver.server.rpc.calls import abort
 from paramserver.server.rpc.connections import connection_of
 from paramserver.server.security.clock import READ_CLOCK
 from paramserver.server.security.tokens import CALLER, Caller, Tokens, audit
-from paramserver.wire.methods import Method, Role
+from paramserver.wire.methods import PROBE, Method, Role
 
 CHANGE_TOKENS = (Method.TOKENS.path, Method.RESTORE.path)
 CLEANS_UP = Method.DELETE_MODEL.path
@@ -34,6 +34,7 @@ LEAST = {method.path: method.role for method in Method}
 OTHER_SERVICES = {
     "/consensus.v1.Peer/": Role.NODE,
     READ_CLOCK: Role.NODE,
+    PROBE: Role.NODE,
     "/grpc.health.": Role.READER,
     "/grpc.reflection.": Role.READER,
 }

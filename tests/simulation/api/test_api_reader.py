@@ -10,9 +10,12 @@ import pytest
 
 import paramserver
 from paramserver.common.errors import Refusal
+from paramserver.consensus.simulation.network import Network
 from paramserver.lab.simulation.unattended.programs import sleep
 from paramserver.numerics.tables.spec import Member
+from paramserver.server.catalogue.models import table_groups
 from paramserver.server.catalogue.reconciler import ShardReconciler
+from paramserver.server.rpc.freshness import Freshness
 from paramserver.server.rpc.reader import reads, service
 from paramserver.server.shard.machine.commands import DeleteShard
 from paramserver.v1.reader_pb2 import GetTensorsRequest
@@ -178,6 +181,67 @@ def test_a_server_that_is_cut_off_returns_nothing_older_than_requested(cluster, 
     assert counts(get_rows(client, 1, "m", {"ids": KEYS})) == {2}
 
 
+def test_an_idle_model_is_confirmed_by_probes_alone(client, monkeypatch):
+    counter(client)
+    stream, request = Stream(client, 1), rows_request("m", {"ids": KEYS})
+    stream.ask(request)
+    sleep(1)
+    monkeypatch.setattr(Freshness, "confirm_all", None)
+    assert [counts(stream.ask(request)) for _ in range(3)] == [{0}] * 3
+
+
+@pytest.mark.parametrize("node", HOLDERS)
+def test_a_probe_does_not_confirm_a_replica_that_has_missed_a_push(cluster, client, monkeypatch, node):
+    """The server's replicas get no entries, but it can still call its peers."""
+    monkeypatch.setattr(table_groups, "parts_for", lambda *_, **__: 1)
+    model = counter(client, mode=paramserver.asp())
+    stream, request = Stream(client, node), rows_request("m", {"ids": KEYS})
+    stream.ask(request)
+    sleep(1)
+    assert counts(stream.ask(request)) == {0}
+    network, send = cluster.fleet.world.network, Network.send
+    monkeypatch.setattr(Network, "send", lambda _, a, b, *rest: None if node in (a, b) else send(network, a, b, *rest))
+    count(model).result()
+    assert counts(stream.ask(request)) == {1}
+
+
+@pytest.mark.parametrize(("seed", "parts"), [(0, 1), (1, 3)])
+def test_concurrent_reads_include_every_acknowledged_push(cluster, client, monkeypatch, seed, parts):
+    """Two streams per server read while a worker pushes at random times, and while each server is cut off in turn."""
+    monkeypatch.setattr(table_groups, "parts_for", lambda *_, **__: parts)
+    random, model = np.random.default_rng(seed), counter(client, mode=paramserver.asp())
+    acknowledged, is_training = 0, True
+
+    def read(node):
+        reader, served = cluster.connect(), 0
+        stream, request = Stream(reader, node), rows_request("m", {"ids": KEYS})
+        while is_training:
+            least = acknowledged
+            try:
+                assert min(counts(stream.ask(request))) >= least
+                served += 1
+            except Refusal:
+                stream = Stream(reader, node)
+            sleep(random.uniform(0, 0.05))
+        return served
+
+    def train(steps):
+        nonlocal acknowledged
+        for _ in range(steps):
+            count(model).result()
+            acknowledged += 1
+            sleep(random.uniform(0, 0.6))
+
+    readers = [cluster.start_thread(read, node) for node in HOLDERS * 2]
+    for node in reversed(HOLDERS):  # Followers come before the first leader.
+        train(2)
+        sleep(1)  # The pushes have made the followers use the read index. They now return to probes.
+        with cluster.cut_off(node):
+            train(2)
+    is_training = False
+    assert min(one.result() for one in readers) > 10
+
+
 def test_a_stream_continues_while_each_server_is_lost_in_turn(cluster, client):
     """Only the first read after a loss waits for the silent server."""
     model, stream, request = counter(client), Stream(client, SPARE), rows_request("m", {"ids": KEYS})
@@ -227,6 +291,19 @@ def test_a_stream_follows_a_change_before_the_old_model_is_deleted(client, node,
     response = stream.ask(request)
     assert (counts(response), response.generation) == ({2}, 2)
     assert stream.ask(rows_request("m", {"new": [1]})).tables[0].dim == 2
+
+
+@SERVERS
+def test_a_stream_follows_a_division(client, node, monkeypatch):
+    with monkeypatch.context() as patched:
+        patched.setattr(table_groups, "parts_for", lambda *_, **__: 1)
+        with counter(client) as model:
+            count(model).result()
+    stream, request = Stream(client, node), rows_request("m", {"ids": KEYS})
+    assert (client.describe("m").parts, counts(stream.ask(request))) == (1, {1})
+    assert client.divide("m").parts == 3
+    count(counter(client)).result()
+    assert [counts(stream.ask(request)) for _ in range(2)] == [{2}] * 2
 
 
 @SERVERS

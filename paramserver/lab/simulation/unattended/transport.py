@@ -75,6 +75,11 @@ class MachineCalls(UnaryClient):
             await self._caller.unary(callee, method, request.SerializeToString(), timeout_s, metadata)
         )
 
+    async def exchange(
+        self, address: str, method: str, request: Message, answer: type[Answer], timeout_s: float
+    ) -> Answer:
+        return await self.call(address, method, request, answer, timeout_s)
+
 
 class HandshakingTransport:
     """The transport of one process on `machine`. `peer_on` returns the transport that runs on another machine."""

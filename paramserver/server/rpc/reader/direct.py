@@ -1,7 +1,7 @@
 """Serves a small lookup in few calls, on a node that has a replica of group 0 and of each of the model's parts.
 
-One round confirms the model's name and all its parts (R9 shared-confirmations). Anything unusual is left to the general
-path, which also reports all errors, because the model that this node remembers may be outdated.
+One round confirms the model's name and all its parts. Anything unusual is left to the general path, which also reports
+all errors, because the model that this node remembers may be outdated.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from paramserver.server.rpc.local_rows import NOTHING_CONFIRMED, LocalRows
 from paramserver.server.rpc.pace import Pace
 from paramserver.server.rpc.reader.attempts import Attempts
 from paramserver.server.rpc.reader.models import NamedModel, Names
+from paramserver.server.rpc.reader.probes import Probes
 from paramserver.server.rpc.reader.reads import RowsRead
 from paramserver.server.rpc.reader.replicas import Progress
 from paramserver.server.rpc.reader.routing import Router
@@ -29,11 +30,19 @@ from paramserver.wire.prepared import LINEARIZABLE, Request
 
 class DirectRows:
     def __init__(
-        self, names: Names, router: Router, freshness: Freshness, rows: LocalRows, pace: Pace, load: Load
+        self,
+        names: Names,
+        router: Router,
+        freshness: Freshness,
+        probes: Probes,
+        rows: LocalRows,
+        pace: Pace,
+        load: Load,
     ) -> None:
         self._names = names
         self._router = router
         self._freshness = freshness
+        self._probes = probes
         self._rows = rows
         self._pace = pace
         self._load = load
@@ -57,10 +66,13 @@ class DirectRows:
                 clocks=(),
                 keys=[(position, hashed(keys)) for position, keys in read.keys],
             )
-            if request.bounded_ms and (found := self._read(read, lookup, progress, attempts, NOTHING_CONFIRMED)):
+            if not request.bounded_ms:
+                confirmed = await self._probes.confirm_all(groups, attempts.silence_s)
+            elif found := self._read(read, lookup, progress, attempts, NOTHING_CONFIRMED):
                 return found
-            async with asyncio.timeout(attempts.silence_s):
-                confirmed = await self._freshness.confirm_all(groups)
+            else:
+                async with asyncio.timeout(attempts.silence_s):  # Later bounded reads reuse only a read index.
+                    confirmed = await self._freshness.confirm_all(groups)
             await self._pace.turn()
             return self._read(read, lookup, progress, attempts, confirmed)
         except (Refusal, TimeoutError):
