@@ -1,4 +1,4 @@
-"""The `Reader` service, which reads a model's rows and tensors by name at any server.
+"""The `Reader` service, which reads a model's rows and tensors by name at any server (R13 reads-by-name).
 
 - `service`: the calls, with their checks and limits. Start here.
 - `models`: finds the model that has a name now.
