@@ -25,6 +25,7 @@ COPIES_MAX = 2
 
 class Kind(Enum):
     KILL_WORKER = auto()
+    INTERRUPT_PUSH = auto()
     FREEZE_WORKER = auto()
     OVERLAP_PUSHES = auto()
     BAD_EVENT = auto()
@@ -74,13 +75,16 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class Reader:
-    """A process with one handle, which chooses one of `levels` for each read."""
+    """A process that chooses one of `levels` for each read."""
 
     levels: tuple[Level, ...]
     timeout_s: float = 2
+    reopens: bool = False
+    """Whether it often replaces its handle. A new handle chooses its servers again."""
 
     def describe(self) -> str:
-        return f"{' or '.join(level.value for level in self.levels)}, timeout={self.timeout_s:g}"
+        text = f"{' or '.join(level.value for level in self.levels)}, timeout={self.timeout_s:g}"
+        return f"{text}, and often a new handle" if self.reopens else text
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -111,8 +115,8 @@ class Story:
 
 
 THEMES = (
-    (Kind.KILL_WORKER, Kind.KILL_WORKER, Kind.SWITCH_TO_STREAM),
-    (Kind.RESIZE, Kind.ADD_PARTITION),
+    (Kind.KILL_WORKER, Kind.INTERRUPT_PUSH, Kind.SWITCH_TO_STREAM),
+    (Kind.RESIZE, Kind.INTERRUPT_PUSH),
     (Kind.FREEZE_WORKER,),
     (Kind.OVERLAP_PUSHES, Kind.BAD_EVENT),
     (Kind.KILL_SERVER, Kind.FREEZE_SERVER),
@@ -121,7 +125,7 @@ THEMES = (
     (Kind.CUT_OFF_SERVER, Kind.WIPE_DISK, Kind.SNAPSHOT),
     (Kind.CUT_OFF_SERVER, Kind.DRAIN),
     (Kind.RESTART_ALL, Kind.RESTART_ALL, Kind.LOSE_MAJORITY),
-    (Kind.BACK_UP, Kind.SAVE, Kind.RESTORE),
+    (Kind.BACK_UP, Kind.SAVE, Kind.RESTORE, Kind.INTERRUPT_PUSH),
     (Kind.BACK_UP, Kind.SAVE, Kind.OVERFLOW_ROW),
     (Kind.GROW, Kind.DIVIDE, Kind.CHANGE_L1),
     (Kind.SET_RATE, Kind.CHANGE_TABLE_RATE),
@@ -145,14 +149,16 @@ def draw_online_case(seed: int, *, nodes: int | None = None) -> Case:
 def draw_story(seed: int) -> Story:
     source = stream(seed, "online story")
     kinds = [kind for theme in source.sample(THEMES, source.randint(2, 3)) for kind in theme]
+    # Only a model in several groups can have half a push.
+    spread_share = 0.9 if Kind.INTERRUPT_PUSH in kinds else 0.5
     return Story(
         events=_draw_events(source, kinds),
         readers=_draw_readers(source, kinds),
         mode=source.choice(("asp", "asp", "ssp", "bsp")),
         ranks=source.choice((1, 2, 2, 3)),
         uses_stream=source.random() < 0.4,
-        has_dense=source.random() < 0.6,
-        is_spread=source.random() < 0.6,
+        has_dense=source.random() < spread_share,
+        is_spread=source.random() < spread_share,
         is_replicated=Kind.CUT_POWER in kinds and source.random() < 0.7,
     )
 
@@ -174,6 +180,6 @@ def _draw_readers(source: random.Random, kinds: list[Kind]) -> tuple[Reader, ...
         return Reader((Level.STALE,), 0.1), Reader((Level.STALE,), 0.3)
     strict = Reader((Level.LINEARIZABLE,), source.choice((0.3, 2)))
     if chance < WITH_SPECIAL_READERS and Kind.CUT_OFF_SERVER in kinds:
-        return strict, Reader(strict.levels, 0.1), Reader(strict.levels, 0.3)
+        return strict, Reader(strict.levels, 0.1), Reader(strict.levels, 0.3, reopens=True)
     choices = [*((level,) for level in Level), tuple(Level)]
     return strict, *(Reader(levels, source.choice((0.1, 0.3, 2))) for levels in source.sample(choices, 2))

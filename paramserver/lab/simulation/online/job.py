@@ -13,6 +13,7 @@ from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 
 EXIT_S = 5
 """How long the launcher waits for workers that it has asked to exit."""
+MUTED_S = 0.3
 
 
 class Job:
@@ -59,6 +60,14 @@ class Job:
         if worker := self._victim(source):
             self._stage.tell(f"the worker of rank {worker.rank} is killed")
             worker.kill()
+
+    def interrupt_push(self, source: random.Random) -> None:
+        """Let a worker's pushes miss one data group, and then kill it. A model in several groups keeps half a push."""
+        if worker := self._victim(source):
+            group = source.choice(self._stage.world.groups[1:])
+            self._stage.tell(f"the worker of rank {worker.rank} loses its pushes to group {group}, and is then killed")
+            worker.client.mute(group)
+            self._stage.after(MUTED_S, worker.kill)
 
     def freeze_worker(self, source: random.Random) -> None:
         """Freeze a worker beyond its lease. A successor may take its rank, and may leave again before it returns."""

@@ -1,8 +1,9 @@
-"""The processes that read the model without a rank. Each keeps one handle for as long as its cluster exists."""
+"""The processes that read the model without a rank. A handle must last for as long as its cluster."""
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import random
 from typing import Any
@@ -28,6 +29,7 @@ OPTIONS: dict[Level, dict[str, Any]] = {
 }
 WITHOUT_LEADER = (Level.STALE, Level.ANY)
 """Any replica can serve these reads, so they need no election."""
+READS_PER_HANDLE = 2
 WITHOUT_MAJORITY_S, OPENING_S = 3.0, 2.5
 PAUSE_S_MIN, PAUSE_S_MAX = 0.03, 0.4
 OUTAGE_S_MAX = 1.5
@@ -89,26 +91,33 @@ class ReaderProcess:
         self._stage, self._servers, self._name, self._reader = stage, servers, name, reader
         self._random = stream(stage.world.seed, name)
         self._failing_since_s = math.inf
+        self._handles = 0
         stage.begin(name, self._run)
 
     def _run(self) -> None:
         while True:
             with contextlib.suppress(DeadlineExceeded, Unavailable), self._stage.client(self._name) as client:
-                model = client.model(counter.NAME)
                 while True:
-                    self._read(model)
-                    self._pause()
+                    self._use(client.model(counter.NAME))
+
+    def _use(self, model: Model) -> None:
+        self._handles += 1
+        name = f"{self._name} (handle {self._handles})" if self._reader.reopens else self._name
+        for _ in range(READS_PER_HANDLE) if self._reader.reopens else itertools.count():
+            self._read(model, name)
+            self._pause()
+        model.close()
 
     def _pause(self) -> None:
         """Read often just after an event, and then ever more rarely."""
         quiet_s = self._stage.now_s - self._stage.stirred_s
         sleep(min(PAUSE_S_MIN + quiet_s / 2, PAUSE_S_MAX) * self._random.uniform(0.5, 1.5))
 
-    def _read(self, model: Model) -> None:
+    def _read(self, model: Model, name: str) -> None:
         stage, level = self._stage, self._random.choice(self._reader.levels)
         dense, began_s = stage.story.has_dense and self._random.random() < 0.3, stage.now_s
         try:
-            read(stage, model, self._name, level, dense=dense, timeout_s=self._reader.timeout_s)
+            read(stage, model, name, level, dense=dense, timeout_s=self._reader.timeout_s)
         except (DeadlineExceeded, Unavailable):
             stage.reach("reads that fail")
             if level in WITHOUT_LEADER:

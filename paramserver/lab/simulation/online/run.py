@@ -157,6 +157,7 @@ class _Act:
         job, servers, operators, producer = self._job, self._servers, self._operators, self._producer
         actions: dict[Kind, Callable[[random.Random], None]] = {
             Kind.KILL_WORKER: job.kill_worker,
+            Kind.INTERRUPT_PUSH: job.interrupt_push,
             Kind.FREEZE_WORKER: job.freeze_worker,
             Kind.OVERLAP_PUSHES: job.overlap_pushes,
             Kind.SWITCH_TO_STREAM: job.switch_to_stream,
