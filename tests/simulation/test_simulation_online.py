@@ -16,6 +16,7 @@ from paramserver.lab.simulation.online.run import run_online_case
 from paramserver.lab.simulation.online.shrinking import shrink_online_story
 from paramserver.lab.simulation.online.workers import Worker
 from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.model.lookup import TableRows
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.errors import CheckpointError, DeadlineExceeded, FailedPrecondition
 
@@ -81,6 +82,11 @@ def test_a_reader_that_gets_no_rows_from_a_healthy_server_fails_the_story(monkey
     monkeypatch.setattr(readers, "read", raising(error))
     told = story(Kind.PAUSE_DATA, pause_s=3, readers=(Reader((Level.STALE,)),))
     assert run_online_case(CASE, told).failure.startswith(f"Violated: {check}")
+
+
+def test_an_unconfirmed_read_without_an_age_fails_the_story(monkeypatch):
+    monkeypatch.setattr(TableRows, "confirmed", property(lambda _: False, lambda *_: None))
+    assert "a read hides its age" in run_online_case(CASE, story()).failure
 
 
 def test_the_summary_counts_the_waivers():

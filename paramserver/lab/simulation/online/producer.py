@@ -28,6 +28,9 @@ class Producer:
     def stop(self) -> None:
         self._is_stopped = True
 
+    def hold(self, seconds: float) -> None:
+        self._paused_until_s = max(self._paused_until_s, self._stage.now_s + seconds)
+
     def rush(self, events: int) -> None:
         """Produce events in quick succession, so that pushes are in flight."""
         for number in range(events):
@@ -57,7 +60,7 @@ class Producer:
     def pause(self, source: random.Random) -> None:
         seconds = source.choice((0.5, 2))
         self._stage.tell(f"the stream pauses for {seconds} s")
-        self._paused_until_s = self._stage.now_s + seconds
+        self.hold(seconds)
 
     def add_bad_event(self, _source: random.Random) -> None:
         if self._has_room():

@@ -32,8 +32,11 @@ WITHOUT_LEADER = (Level.STALE, Level.ANY)
 READS_PER_HANDLE = 2
 WITHOUT_MAJORITY_S, OPENING_S = 3.0, 2.5
 PAUSE_S_MIN, PAUSE_S_MAX = 0.03, 0.4
-OUTAGE_S_MAX = 1.5
-"""How long such reads may fail while only one server is impaired. A replica may first have to learn of a commit."""
+FAILURES_MAX, OUTAGE_S_MAX = 3, 1.5
+"""One impaired server must not fail more of these reads for longer.
+
+A handle never goes back, so it may have to wait until a new leader has told the other replicas of a commit.
+"""
 
 
 def read(stage: Stage, model: Model, name: str, level: Level, *, dense: bool, timeout_s: float) -> Read:
@@ -44,6 +47,8 @@ def read(stage: Stage, model: Model, name: str, level: Level, *, dense: bool, ti
         result = model.pull(timeout=timeout_s, **options)
     else:
         result = model.tables.lookup(dict.fromkeys(counter.WIDTHS, counter.KEYS), timeout=timeout_s, **options)
+    if not result.confirmed and not result.age_ms:
+        raise Violated(f"a read hides its age: {name} got a result that was not confirmed, with an age of 0")
     done = Read(
         reader=name,
         changes=counter.changes_in(result),
@@ -90,7 +95,8 @@ class ReaderProcess:
     def __init__(self, stage: Stage, servers: Servers, name: str, reader: Reader) -> None:
         self._stage, self._servers, self._name, self._reader = stage, servers, name, reader
         self._random = stream(stage.world.seed, name)
-        self._failing_since_s = math.inf
+        self._failures_s: list[float] = []
+        """When each read began that has failed since the newest fault, although it needs no leader."""
         self._handles = 0
         stage.begin(name, self._run)
 
@@ -121,20 +127,17 @@ class ReaderProcess:
         except (DeadlineExceeded, Unavailable):
             stage.reach("reads that fail")
             if level in WITHOUT_LEADER:
-                self._check_outage(began_s)
+                self._check_failover(began_s)
         except ParameterServerError as error:
             raise Violated(f"a reader ends: {self._name} gets {type(error).__name__}: {error}") from None
-        else:
-            self._failing_since_s = math.inf
 
-    def _check_outage(self, began_s: float) -> None:
+    def _check_failover(self, began_s: float) -> None:
         if not self._servers.had_one_fault_at_most(began_s):
             self._stage.waive("failover, because several servers were impaired")
-            self._failing_since_s = math.inf
             return
-        self._failing_since_s = min(self._failing_since_s, began_s)
-        if began_s - self._failing_since_s > OUTAGE_S_MAX:
+        self._failures_s = [one for one in (*self._failures_s, began_s) if one >= self._servers.last_began_s]
+        if len(self._failures_s) > FAILURES_MAX and began_s - self._failures_s[0] > OUTAGE_S_MAX:
             raise Violated(
-                f"failover: the reads of {self._name} have failed since {self._failing_since_s:.2f} s, although at "
-                "most one server is impaired"
+                f"failover: {len(self._failures_s)} reads of {self._name} have failed since "
+                f"{self._failures_s[0]:.2f} s, although at most one server is impaired"
             )

@@ -34,6 +34,8 @@ from paramserver.worker.errors import DeadlineExceeded, Unavailable
 from paramserver.worker.transport.retry import JITTER
 
 WARM_UP_S = 0.4
+QUIET_SHARE, QUIET_S = 0.3, 0.35
+"""This share of the events follows a pause of the data, after which the followers have applied their complete logs."""
 ENDING_S = 40
 """The time for the rest of the stream after the last fault. It covers a keepalive, and the rebuilding of a disk."""
 ACT_S_MAX = 300
@@ -145,10 +147,15 @@ class _Act:
         return bool(self._copies or self._operators.copies)
 
     def _perform(self, event: Event) -> None:
-        """Carry out the event while pushes are in flight, and then wait for the next one."""
+        """Carry out the event during a rush of pushes or just before it, and then wait for the next event."""
         source = random.Random(event.salt)
+        is_quiet = source.random() < QUIET_SHARE
+        if is_quiet:
+            self._producer.hold(QUIET_S)
+            sleep(QUIET_S)
         self._producer.rush(source.choice((2, 4, 8)))
-        sleep(source.uniform(0, 3 * RUSH_S))
+        if not is_quiet:
+            sleep(source.uniform(0, 3 * RUSH_S))
         self._stage.stirred_s = self._stage.now_s
         self._action(event.kind)(source)
         sleep(event.pause_s)

@@ -19,6 +19,8 @@ class Servers:
         self._stage, self._world, self._fleet = stage, stage.world, stage.fleet
         self._faults: list[tuple[Machine, float]] = []
         """The machine and the end of each fault."""
+        self.last_began_s = 0.0
+        """When the newest fault began."""
         self._has_lost_data = False
         """Whether a server has lost data since the cluster was last seen healthy."""
 
@@ -47,6 +49,7 @@ class Servers:
         stage = self._stage
         stage.tell(f"server {machine.node} {what} for {seconds} s")
         self._faults.append((machine, stage.now_s + seconds))
+        self.last_began_s = stage.now_s
 
         def end() -> None:
             stage.stirred_s = stage.now_s
