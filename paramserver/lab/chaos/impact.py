@@ -335,9 +335,8 @@ def _unread(one: InjectedFault, observed: Observed) -> str:
     """Readers that never recover cannot go back, so their silence must not pass."""
     if one.hang or one.problem:
         return ""
-    recovered = {some.consistency for some in observed.calls_between(one.healed_s, one.until_s) if some.succeeded}
-    missing = sorted({some.consistency for some in observed.reader_calls} - recovered)
-    return f"no {' or '.join(missing)} read of the readers succeeded after it" if missing else ""
+    missing = {some.reader for some in observed.reader_calls} - observed.served_readers(one.healed_s, one.until_s)
+    return f"no call of reader {min(missing)} succeeded after it" if missing else ""
 
 
 def _slowest(observed: Observed, start_s: float, end_s: float) -> int:

@@ -64,7 +64,7 @@ class Load:
     reader: Child | None = None
     seen: Observed = field(default_factory=Observed)
     _reads: LineTail | None = None
-    _readers: Child | None = None
+    _readers: list[Child] = field(default_factory=list)
     _reader_calls: LineTail | None = None
 
     # --- processes
@@ -91,8 +91,8 @@ class Load:
             ONE_THREAD,
         )  # fmt: skip
         self._reads = LineTail(self._reader_record)
-        if self.plan.readers:
-            self._readers, self._reader_calls = self._start_readers(), LineTail(self._record_of(READERS))
+        self._readers = [self._start_reader(number) for number in range(self.plan.readers)]
+        self._reader_calls = LineTail(self._record_of(READERS))
 
     def restart(self, load: str, rank: int) -> None:
         """Restart a killed worker with its previous session and record files, and the current server addresses."""
@@ -109,7 +109,7 @@ class Load:
     def stop(self) -> None:
         for one in self.ranks:
             one.process.kill()
-        for reader in filter(None, (self.reader, self._readers)):
+        for reader in filter(None, (self.reader, *self._readers)):
             reader.kill()
         self.poll_records()
 
@@ -142,11 +142,11 @@ class Load:
         command = [*_module("asynchronous"), *map(str, arguments)]
         return self.cluster.start_child(f"{ASYNCHRONOUS} {rank}", command, ONE_THREAD)
 
-    def _start_readers(self) -> Child:
-        line = [*_module("readers"), "--servers", self.cluster.endpoints, "--readers", str(self.plan.readers)]
+    def _start_reader(self, number: int) -> Child:
+        line = [*_module("readers"), "--servers", self.cluster.endpoints, "--number", str(number)]
         line += ["--record", str(self._record_of(READERS)), "--pushed", str(self._record_of(ASYNCHRONOUS))]
         line += ["--timeout-ms", str(self.plan.readers_timeout_ms), "--pace-ms", str(self.plan.readers_pace_ms)]
-        return self.cluster.start_child(READERS, line, ONE_THREAD)
+        return self.cluster.start_child(f"{READERS} {number}", line, ONE_THREAD)
 
     def _record_of(self, load: str) -> Path:
         return self.cluster.folder / f"{load}-0.record"
@@ -195,11 +195,9 @@ class Load:
                 case "digests":
                     self.seen.digests.append(Digests(line["time"], tuple(line["versions"]), tuple(line["digests"])))
         for line in self._reader_calls.read() if self._reader_calls is not None else ():
-            failed = tuple((reader, error) for reader, error in line["failed"])
+            counts = line["reader"], line["consistency"], line["calls"], tuple(line["errors"])
             worst = line["latency_ms"], line["staleness_ms"]
-            self.seen.reader_calls.append(
-                ReaderCalls(line["time"], line["consistency"], line["calls"], failed, *worst, line["went_back"])
-            )
+            self.seen.reader_calls.append(ReaderCalls(line["time"], *counts, *worst, line["went_back"]))
         return self.seen
 
     def await_steps(self, count: int, since_s: float, timeout_s: float, *, large: int = 1) -> bool:
@@ -222,9 +220,10 @@ class Load:
             timeout_s,
         )
 
-    def await_readers(self, timeout_s: float) -> bool:
-        """Wait like `await_steps` until the plan's readers, if there are any, have begun to read."""
-        return not self.plan.readers or self._await(lambda: bool(self.seen.reader_calls), timeout_s)
+    def await_readers(self, since_s: float, timeout_s: float) -> bool:
+        """Wait like `await_steps` until each of the `readers` has had a successful call."""
+        count = len(self._readers)
+        return not count or self._await(lambda: len(self.seen.served_readers(since_s)) == count, timeout_s)
 
     def _await(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         patience = Patience(timeout_s + self.plan.extra_s)
@@ -245,7 +244,7 @@ class Load:
                     f"{one.load} rank {one.rank} exited with {one.process.code}",
                     f"last lines of {one.process.log}:\n{one.process.last_words()}",
                 )
-        for reader in filter(None, (self.reader, self._readers)):
+        for reader in filter(None, (self.reader, *self._readers)):
             if not reader.running and reader.code != -9:
                 raise ProcessError(f"the reader exited with {reader.code}", reader.last_words())
 

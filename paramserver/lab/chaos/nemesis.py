@@ -181,7 +181,7 @@ class _Nemesis:
                     f"no step within {FIRST_STEPS_S + self._plan.extra_s:g} s of the start",
                     f"logs are in {self._cluster.folder}",
                 )
-            if not self._load.await_readers(FIRST_STEPS_S):
+            if not self._load.await_readers(0.0, FIRST_STEPS_S):
                 raise ProcessError("the readers did not start", f"logs are in {self._cluster.folder}")
             self._scene().await_whole(SETTLE_S)
             self._mark()
@@ -292,6 +292,7 @@ class _Nemesis:
         if not self._load.await_steps(self._plan.margin, one.healed_s, self._plan.hang_s):
             one.hang = self._script  # For a script, the limit applies to each step.
         self._load.await_reads(one.start_s, self._plan.hang_s)
+        self._load.await_readers(one.healed_s, self._plan.hang_s)
 
     def _end(self) -> None:
         """Stop the workloads, and check that all replicas converge and contain every acknowledged update."""

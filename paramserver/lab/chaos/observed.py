@@ -51,22 +51,19 @@ class Read:
 
 @dataclass(frozen=True, slots=True)
 class ReaderCalls:
-    """The calls of all readers with one consistency that ended shortly before `time_s` (see `readers`).
+    """The calls of one reader that ended shortly before `time_s` (see `readers`).
 
-    `failed` has the reader's number and the exception's name for each failed call. The times are the worst values.
+    `errors` has the exception's name for each failed call. The times are the worst values.
     """
 
     time_s: float
+    reader: int
     consistency: str
     calls: int
-    failed: tuple[tuple[int, str], ...]
+    errors: tuple[str, ...]
     latency_ms: float
     staleness_ms: float
     went_back: int
-
-    @property
-    def succeeded(self) -> int:
-        return self.calls - len(self.failed)
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,6 +148,10 @@ class Observed:
 
     def calls_between(self, start_s: float, end_s: float = float("inf")) -> list[ReaderCalls]:
         return [one for one in self.reader_calls if start_s <= one.time_s < end_s]
+
+    def served_readers(self, start_s: float, end_s: float = float("inf")) -> set[int]:
+        """Return the readers that had a successful call in this period."""
+        return {one.reader for one in self.calls_between(start_s, end_s) if one.calls > len(one.errors)}
 
     def went_back(self, start_s: float, end_s: float = float("inf")) -> int | None:
         """Return the number of reads that went back in this period, or None if the stage has no readers."""

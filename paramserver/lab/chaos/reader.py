@@ -194,14 +194,14 @@ def existing(client: paramserver.Client, name: str) -> Model:
             time.sleep(0.05)
 
 
-def end_all(failed: threading.ExceptHookArgs) -> None:
+def _end_all(failed: threading.ExceptHookArgs) -> None:
     """Exit the process when a thread fails. Otherwise, that thread's checks would stop unnoticed."""
     threading.__excepthook__(failed)
     os._exit(1)
 
 
 def main() -> None:
-    threading.excepthook = end_all
+    threading.excepthook = _end_all
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--servers", required=True)
     parser.add_argument("--nodes", type=Path, required=True, help="JSON file with the current address of each node")

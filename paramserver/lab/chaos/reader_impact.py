@@ -26,7 +26,7 @@ def figures(recorded: Iterable[ReaderCalls]) -> tuple[ReaderFigures, ...]:
 
 
 def _of_consistency(consistency: str, some: Sequence[ReaderCalls]) -> ReaderFigures:
-    failed = [pair for one in some for pair in one.failed]
+    failed = [(one.reader, error) for one in some for error in one.errors]
     return ReaderFigures(
         consistency=consistency,
         calls=sum(one.calls for one in some),
@@ -45,7 +45,7 @@ def points(recorded: Iterable[ReaderCalls], origin_s: float) -> tuple[ReaderPoin
     return tuple(
         ReaderPoint(
             at_ms=at_ms,
-            failed=sum(len(one.failed) for one in some),
+            failed=sum(len(one.errors) for one in some),
             latency_ms=round(max(one.latency_ms for one in some), 1),
             staleness_ms=round(max(one.staleness_ms for one in some), 1),
         )

@@ -1,18 +1,17 @@
-"""Runs readers with a short timeout, as an online service does, and records what they experience.
+"""Runs one of the readers of `--readers`, which has a short timeout as in an online service, and records its calls.
 
-Each reader is a thread with its own client and one consistency. It looks up the rows of the asynchronous workload (see
-`asynchronous`), and sometimes pulls the counting model. Both only ever grow, so a smaller value is a read that went
-back. The record has one line per consistency and BIN_S.
+The reader looks up the rows of the asynchronous workload (see `asynchronous`), and sometimes pulls the counting model.
+Both only ever grow, so a smaller value is a read that went back. All readers append to one record, once per BIN_S.
+
+Each reader has its own process. Many clients in one process would delay each other by more than their timeout.
 """
 
 from __future__ import annotations
 
 import argparse
 import itertools
-import threading
 import time
 from bisect import bisect_left
-from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -23,7 +22,7 @@ import paramserver
 from paramserver.lab.chaos import asynchronous, counting
 from paramserver.lab.chaos.lines import Lines, LineTail
 from paramserver.lab.chaos.observed import ASYNCHRONOUS
-from paramserver.lab.chaos.reader import CONNECT_S, end_all, existing
+from paramserver.lab.chaos.reader import CONNECT_S, existing
 from paramserver.worker.errors import ParameterServerError
 
 CONSISTENCIES: Mapping[str, Mapping[str, Any]] = {
@@ -34,13 +33,12 @@ CONSISTENCIES: Mapping[str, Mapping[str, Any]] = {
 }
 """The readers take these options in turn."""
 BIN_S = 0.1
-LOOKUPS_PER_PULL = 4
+LOOKUPS_PER_PULL = 9
 
 
 class Call(NamedTuple):
     """One read. `steps` is the number of pushes of the slowest worker in a lookup's rows, and None for other calls."""
 
-    reader: int
     begun_s: float
     ended_s: float
     error: str = ""
@@ -70,8 +68,8 @@ class Acknowledgements:
 
 
 class Reader:
-    def __init__(self, number: int, table: paramserver.Table, dense: paramserver.Model, **options: Any) -> None:
-        self._number, self._table, self._dense, self._options = number, table, dense, options
+    def __init__(self, table: paramserver.Table, dense: paramserver.Model, **options: Any) -> None:
+        self._table, self._dense, self._options = table, dense, options
         self._highest: dict[Callable[[], Any], Any] = {}
 
     def calls(self) -> Iterator[Call]:
@@ -80,12 +78,12 @@ class Reader:
             try:
                 counts = read()
             except ParameterServerError as error:
-                yield Call(self._number, begun_s, time.monotonic(), type(error).__name__)
+                yield Call(begun_s, time.monotonic(), type(error).__name__)
                 continue
             ended_s, highest = time.monotonic(), self._highest.get(read, counts)
             self._highest[read] = np.maximum(highest, counts)
             steps = int(counts.min()) if read == self._look_up else None
-            yield Call(self._number, begun_s, ended_s, steps=steps, went_back=bool((counts < highest).any()))
+            yield Call(begun_s, ended_s, steps=steps, went_back=bool((counts < highest).any()))
 
     def _look_up(self) -> Any:
         """Return each worker's number of pushes in each row."""
@@ -99,7 +97,7 @@ def summary(calls: list[Call], acknowledged: Acknowledgements) -> dict[str, Any]
     """Return the fields of the record's line for these calls."""
     return {
         "calls": len(calls),
-        "failed": [(call.reader, call.error) for call in calls if call.error],
+        "errors": [call.error for call in calls if call.error],
         "latency_ms": 1000 * max(call.ended_s - call.begun_s for call in calls),
         "staleness_ms": 1000 * max(map(acknowledged.staleness_s, calls)),
         "went_back": sum(call.went_back for call in calls),
@@ -107,38 +105,26 @@ def summary(calls: list[Call], acknowledged: Acknowledgements) -> dict[str, Any]
 
 
 def main() -> None:
-    threading.excepthook = end_all
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--servers", required=True)
     parser.add_argument("--record", type=Path, required=True)
     parser.add_argument("--pushed", type=Path, required=True, help="record of the asynchronous workload")
-    parser.add_argument("--readers", type=int, required=True)
+    parser.add_argument("--number", type=int, required=True)
     parser.add_argument("--timeout-ms", type=float, required=True)
     parser.add_argument("--pace-ms", type=float, required=True)
     options = parser.parse_args()
-    ended: dict[str, deque[Call]] = {name: deque() for name in CONSISTENCIES}
-
-    def read(reader: Reader, consistency: str) -> None:
-        for call in reader.calls():
-            ended[consistency].append(call)
-            time.sleep(options.pace_ms / 1000)
-
-    threads = []
-    for number, consistency in zip(range(options.readers), itertools.cycle(CONSISTENCIES)):
-        client = paramserver.connect(options.servers, timeout=CONNECT_S)
+    consistency = list(CONSISTENCIES)[options.number % len(CONSISTENCIES)]
+    lines, acknowledged, calls = Lines(options.record), Acknowledgements(options.pushed), []
+    with paramserver.connect(options.servers, timeout=CONNECT_S) as client:
         table, dense = existing(client, ASYNCHRONOUS).tables[asynchronous.TABLE], existing(client, counting.MODEL)
-        reader = Reader(number, table, dense, timeout=options.timeout_ms / 1000, **CONSISTENCIES[consistency])
-        threads.append(threading.Thread(target=read, args=(reader, consistency), daemon=True))
-    for thread in threads:
-        thread.start()
-    lines, acknowledged = Lines(options.record), Acknowledgements(options.pushed)
-    while True:
-        time.sleep(BIN_S)
-        taken = {name: [calls.popleft() for _ in range(len(calls))] for name, calls in ended.items()}
-        acknowledged.update()
-        for consistency, calls in taken.items():
-            if calls:
-                lines.write("reads", calls[-1].ended_s, consistency=consistency, **summary(calls, acknowledged))
+        for call in Reader(table, dense, timeout=options.timeout_ms / 1000, **CONSISTENCIES[consistency]).calls():
+            calls.append(call)
+            time.sleep(options.pace_ms / 1000)
+            if time.monotonic() - calls[0].begun_s >= BIN_S:
+                acknowledged.update()
+                fields = summary(calls, acknowledged)
+                lines.write("reads", call.ended_s, reader=options.number, consistency=consistency, **fields)
+                calls.clear()
 
 
 if __name__ == "__main__":

@@ -336,5 +336,5 @@ def line_of(one: InjectedFault, run: StageRun, number: int, total: int) -> str:
     else:
         came = f"training stalled for {stall:.0f} ms" if stall is not None else "no step completed since"
     if calls := run.seen.calls_between(one.start_s, one.until_s):
-        came += f"; {sum(len(some.failed) for some in calls)} of {sum(some.calls for some in calls)} reads failed"
+        came += f"; {sum(len(some.errors) for some in calls)} of {sum(some.calls for some in calls)} reads failed"
     return f"{number}{f'/{total}' if total else ''} {impact.named(one.kind, one.target)}: {came}"

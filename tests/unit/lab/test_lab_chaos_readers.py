@@ -41,11 +41,11 @@ def mock_read(*results: Any) -> Any:
 
 def test_a_reader_notices_one_count_that_goes_back_even_after_an_error() -> None:
     """The rows have two columns per worker. In the third lookup, the total grows, but one count falls."""
-    rows = [np.array([[one, 0, other, 0]]) for one, other in ((3, 3), (9, 2), (9, 3), *[(9, 9)] * 4)]
+    rows = [np.array([[one, 0, other, 0]]) for one, other in ((3, 3), (9, 2), (9, 3), *[(9, 9)] * 14)]
     table: Any = SimpleNamespace(lookup=mock_read(rows[0], None, *rows[1:]))
     dense: Any = SimpleNamespace(pull=mock_read({"counts": np.array([5])}, {"counts": np.array([4])}))
-    calls = list(islice(Reader(7, table, dense).calls(), 10))
-    assert [number for number, call in enumerate(calls) if call.went_back] == [2, 9]
+    calls = list(islice(Reader(table, dense).calls(), 20))
+    assert [number for number, call in enumerate(calls) if call.went_back] == [2, 19]
     assert [(call.error, call.steps) for call in calls[:3]] == [("", 3), (TIMEOUT, None), ("", 2)]
 
 
@@ -55,11 +55,11 @@ def test_staleness_begins_when_the_first_missing_step_was_acknowledged(tmp_path)
         record.write("step", time_s, step=step)
     acknowledged = Acknowledgements(tmp_path / "pushed")
     acknowledged.update()
-    assert [acknowledged.staleness_s(Call(0, 11.5, 30.0, steps=steps)) for steps in range(4)] == [1.5, 0.5, 0, 0]
+    assert [acknowledged.staleness_s(Call(11.5, 30.0, steps=steps)) for steps in range(4)] == [1.5, 0.5, 0, 0]
 
 
-def calls_at(time_s: float, *failed: int, went_back: int = 0) -> ReaderCalls:
-    return ReaderCalls(time_s, "bounded", 4, tuple((reader, TIMEOUT) for reader in failed), 101.0, 250.0, went_back)
+def calls_at(time_s: float, reader: int = 0, *, failed: int = 0, went_back: int = 0) -> ReaderCalls:
+    return ReaderCalls(time_s, reader, "bounded", 4, (TIMEOUT,) * failed, 101.0, 250.0, went_back)
 
 
 def judged(*recorded: ReaderCalls) -> Any:
@@ -72,7 +72,7 @@ def judged(*recorded: ReaderCalls) -> Any:
 
 
 def test_failed_calls_count_for_their_fault_but_do_not_fail_the_run() -> None:
-    found = judged(calls_at(2.0, 0), calls_at(3.1, 0, 1), calls_at(3.2, 1), calls_at(5.5))
+    found = judged(calls_at(2.0, failed=1), calls_at(3.1, failed=1), calls_at(5.2, 1, failed=2), calls_at(5.5))
     (figures,) = found.readers
     assert (figures.calls, figures.errors, figures.failed_per_reader) == (12, {TIMEOUT: 3}, 2)
     assert impact.problems([found], (), planned=1) == ()
@@ -84,7 +84,7 @@ def test_a_read_that_goes_back_fails_the_run_even_before_the_fault() -> None:
 
 
 def test_readers_that_never_recover_fail_the_run() -> None:
-    assert "no bounded read" in judged(calls_at(2.0), calls_at(5.5, 0, 1, 2, 3)).invalid
+    assert "no call of reader 1" in judged(calls_at(2.0, 1), calls_at(5.5), calls_at(5.5, 1, failed=4)).invalid
 
 
 def test_readers_and_a_change_bring_their_own_worker() -> None:
@@ -93,7 +93,7 @@ def test_readers_and_a_change_bring_their_own_worker() -> None:
 
 
 def test_the_text_and_the_reports_show_the_readers_per_fault() -> None:
-    recorded = [calls_at(2.1, 0, 1), calls_at(2.5, 1)]
+    recorded = [calls_at(2.1, failed=1), calls_at(2.5, 1, failed=2)]
     run = result(faults=(fault(readers=reader_impact.figures(recorded), went_back=0),))
     run = replace(run, timeline=replace(run.timeline, readers=reader_impact.points(recorded, 0.0)))
     assert from_json(json.loads(json.dumps(to_json(run)))) == run
