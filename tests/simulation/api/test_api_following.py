@@ -1,5 +1,6 @@
 """Handles without a rank follow changes and divisions (T13 readers-follow), and leak nothing when they are dropped."""
 
+import asyncio
 import gc
 import weakref
 from dataclasses import replace
@@ -11,6 +12,7 @@ import paramserver
 from paramserver import Change
 from paramserver.errors import FailedPrecondition, NotFound
 from paramserver.numerics.tables.spec import Member
+from paramserver.worker.cluster.catalogue import Catalogue
 from tests.process.changes_helpers import NAMES, ROW, TABLE, day, opened
 
 AFTER_ONE_STEP = -0.5
@@ -44,6 +46,21 @@ def test_lookups_follow_changes_and_a_division(client, read):
     rows.append(read(reader))
     assert rows == sorted(set(rows), reverse=True)
     assert rows[-1] == row_of(client.model(name))
+
+
+def test_a_reader_follows_even_if_that_takes_longer_than_its_timeout(client, monkeypatch):
+    """The metadata group responds after 80 ms, so no single call of 100 ms can find the change and then read."""
+    day(client, name := next(NAMES))
+    table, describe = client.model(name).tables["user"], Catalogue.describe
+    client.divide(name)
+
+    async def slowly(*arguments, **options):
+        await asyncio.sleep(0.08)
+        return await describe(*arguments, **options)
+
+    monkeypatch.setattr(Catalogue, "describe", slowly)
+    failed = [table.lookup_later([1], timeout=0.1).exception() is not None for _ in range(6)]
+    assert (failed[0], failed[-2:]) == (True, [False, False])
 
 
 def test_contains_and_totals_follow_a_change(client):

@@ -9,6 +9,7 @@ cannot go back in time when it moves.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import Any, TypeVar
 
@@ -20,8 +21,9 @@ from paramserver.numerics.tables.keys import Distinct
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT
 from paramserver.worker.api.model.lost_names import check_kept, lost_names
-from paramserver.worker.cluster.catalogue import Description, ModelChanged
+from paramserver.worker.cluster.catalogue import Catalogue, Description, ModelChanged
 from paramserver.worker.concurrency.user_threads import to_its_end
+from paramserver.worker.errors import ParameterServerError
 from paramserver.worker.pull.blocks import put_block
 from paramserver.worker.pull.destination import Target
 from paramserver.worker.pull.parts import Part, Parts
@@ -32,6 +34,9 @@ from paramserver.worker.types.tensors import Tensors
 
 T = TypeVar("T")
 Arrived = TypeVar("Arrived", bound=Target)
+CHECK_TIMEOUT_S = 5.0
+CHECK_PAUSE_S = 0.5
+"""The shortest time between two checks for a change. Overload also causes timeouts, and must not get worse."""
 _STORAGE = ("_origin", "flat", "whole")
 """The attributes of `Tensors` that do not describe how recent its values are."""
 
@@ -39,7 +44,9 @@ _STORAGE = ("_origin", "flat", "whole")
 class Following:
     """The engine that serves a handle's reads. `new_engine` creates one for another generation of the model."""
 
-    def __init__(self, opened: Engine, new_engine: Callable[[Description], Engine]) -> None:
+    def __init__(self, opened: Engine, new_engine: Callable[[Description], Engine], catalogue: Catalogue) -> None:
+        self._catalogue = catalogue
+        self._checking: asyncio.Task[None] | None = None
         self._opened = opened
         self._new_engine = new_engine
         self._lost: Mapping[str, str] = {}
@@ -64,6 +71,23 @@ class Following:
                 if self._opened.rank is not None or self._is_closed:
                     raise
                 await self._move_to(changed.now)
+            except asyncio.CancelledError:
+                # Finding a change takes several round trips. If they exceed the caller's timeout, every call would
+                # start again and fail, so the search continues without the caller.
+                is_idle = self._checking is None or self._checking.done()
+                if is_idle and self._opened.rank is None and not self._is_closed:
+                    self._checking = asyncio.create_task(self._check_for_change())
+                raise
+
+    async def _check_for_change(self) -> None:
+        try:
+            async with asyncio.timeout(CHECK_TIMEOUT_S):
+                await self._catalogue.check_exists(self.engine.model)
+        except ModelChanged as changed:
+            await self._move_to(changed.now)
+        except (ParameterServerError, TimeoutError):
+            pass  # The next read reports a lasting problem itself.
+        await asyncio.sleep(CHECK_PAUSE_S)
 
     async def _move_to(self, now: Description) -> None:
         before = self.engine
@@ -96,6 +120,8 @@ class Following:
 
     async def close(self, release: bool) -> None:
         self._is_closed = True
+        if self._checking is not None:
+            self._checking.cancel()
         await self.engine.close(release)
 
 
