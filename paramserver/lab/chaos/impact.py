@@ -336,7 +336,7 @@ def _unread(one: InjectedFault, observed: Observed) -> str:
     if one.hang or one.problem:
         return ""
     missing = {some.reader for some in observed.reader_calls} - observed.served_readers(one.healed_s, one.until_s)
-    return f"no call of reader {min(missing)} succeeded after it" if missing else ""
+    return f"no lookup of reader {min(missing)} succeeded after it" if missing else ""
 
 
 def _slowest(observed: Observed, start_s: float, end_s: float) -> int:

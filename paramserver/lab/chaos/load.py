@@ -195,7 +195,7 @@ class Load:
                 case "digests":
                     self.seen.digests.append(Digests(line["time"], tuple(line["versions"]), tuple(line["digests"])))
         for line in self._reader_calls.read() if self._reader_calls is not None else ():
-            counts = line["reader"], line["consistency"], line["calls"], tuple(line["errors"])
+            counts = line["reader"], line["reads"], line["calls"], tuple(line["errors"])
             worst = line["latency_ms"], line["staleness_ms"]
             self.seen.reader_calls.append(ReaderCalls(line["time"], *counts, *worst, line["went_back"]))
         return self.seen
@@ -221,7 +221,7 @@ class Load:
         )
 
     def await_readers(self, since_s: float, timeout_s: float) -> bool:
-        """Wait like `await_steps` until each of the `readers` has had a successful call."""
+        """Wait like `await_steps` until each of the `readers` has had a successful lookup."""
         count = len(self._readers)
         return not count or self._await(lambda: len(self.seen.served_readers(since_s)) == count, timeout_s)
 

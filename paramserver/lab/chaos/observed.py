@@ -15,6 +15,7 @@ SLOW = (LARGE, ASYNCHRONOUS)
 """The workloads whose steps can take seconds. A fault waits for fewer of their steps."""
 CHANGE_SIGNAL = signal.SIGUSR1
 """Makes the asynchronous workload change its model."""
+PULLS = "pulls"
 SCRIPT = "script"
 """A user's script, which replaces all other workloads."""
 
@@ -53,12 +54,13 @@ class Read:
 class ReaderCalls:
     """The calls of one reader that ended shortly before `time_s` (see `readers`).
 
-    `errors` has the exception's name for each failed call. The times are the worst values.
+    `reads` is the consistency of these lookups, or PULLS. `errors` has the exception's name for each failed call. The
+    times are the worst values.
     """
 
     time_s: float
     reader: int
-    consistency: str
+    reads: str
     calls: int
     errors: tuple[str, ...]
     latency_ms: float
@@ -150,8 +152,9 @@ class Observed:
         return [one for one in self.reader_calls if start_s <= one.time_s < end_s]
 
     def served_readers(self, start_s: float, end_s: float = float("inf")) -> set[int]:
-        """Return the readers that had a successful call in this period."""
-        return {one.reader for one in self.calls_between(start_s, end_s) if one.calls > len(one.errors)}
+        """Return the readers that had a successful lookup in this period."""
+        lookups = (one for one in self.calls_between(start_s, end_s) if one.reads != PULLS)
+        return {one.reader for one in lookups if one.calls > len(one.errors)}
 
     def went_back(self, start_s: float, end_s: float = float("inf")) -> int | None:
         """Return the number of reads that went back in this period, or None if the stage has no readers."""

@@ -60,7 +60,7 @@ class FaultPlan:
     async_workers: int = 0
     readers: int = 0
     readers_timeout_ms: float = 100.0
-    readers_pace_ms: float = 20.0
+    readers_pace_ms: float = 50.0
     groups: int = 0
     disk_mb_per_s: tuple[float, ...] = ()
     disk_mb: int = 0

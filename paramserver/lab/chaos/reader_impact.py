@@ -5,30 +5,30 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 
-from paramserver.lab.chaos.observed import ReaderCalls
+from paramserver.lab.chaos.observed import PULLS, ReaderCalls
 from paramserver.lab.chaos.result import ChaosResult, ReaderFigures, ReaderPoint
 
-HEAD = ("fault", "consistency", "calls", "failed", "per reader", "latency", "staleness")
+HEAD = ("fault", "reads", "calls", "failed", "per reader", "latency", "staleness")
 POINT_MS = 200
 WITHOUT_FAULT = "no fault"
 EXPLANATION = (
-    "Readers, from each fault until the next one. Per reader is the most failed calls of one reader in one fault. "
-    "Latency and staleness are the worst values."
+    "Lookups by consistency, and all pulls, from each fault until the next one. Per reader is the most failed calls "
+    "of one reader in one fault. Latency and staleness are the worst values."
 )
 
 
 def figures(recorded: Iterable[ReaderCalls]) -> tuple[ReaderFigures, ...]:
-    """Return the figures of each consistency."""
+    """Return the figures of the lookups with each consistency, and of the pulls."""
     alike: dict[str, list[ReaderCalls]] = {}
     for one in recorded:
-        alike.setdefault(one.consistency, []).append(one)
-    return tuple(_of_consistency(name, some) for name, some in sorted(alike.items()))
+        alike.setdefault(one.reads, []).append(one)
+    return tuple(_of_reads(name, some) for name, some in sorted(alike.items()))
 
 
-def _of_consistency(consistency: str, some: Sequence[ReaderCalls]) -> ReaderFigures:
+def _of_reads(reads: str, some: Sequence[ReaderCalls]) -> ReaderFigures:
     failed = [(one.reader, error) for one in some for error in one.errors]
     return ReaderFigures(
-        consistency=consistency,
+        reads=reads,
         calls=sum(one.calls for one in some),
         errors=dict(Counter(error for _, error in failed)),
         failed_per_reader=max(Counter(reader for reader, _ in failed).values(), default=0),
@@ -54,20 +54,20 @@ def points(recorded: Iterable[ReaderCalls], origin_s: float) -> tuple[ReaderPoin
 
 
 def merged(measured: Iterable[ReaderFigures]) -> list[ReaderFigures]:
-    """Combine the figures of several faults or stages, by consistency."""
+    """Combine the figures of several faults or stages."""
     alike: dict[str, list[ReaderFigures]] = {}
     for one in measured:
-        alike.setdefault(one.consistency, []).append(one)
+        alike.setdefault(one.reads, []).append(one)
     return [
         ReaderFigures(
-            consistency=consistency,
+            reads=reads,
             calls=sum(one.calls for one in some),
             errors=dict(sum((Counter(one.errors) for one in some), Counter())),
             failed_per_reader=max(one.failed_per_reader for one in some),
             latency_ms=max(one.latency_ms for one in some),
             staleness_ms=max(one.staleness_ms for one in some),
         )
-        for consistency, some in sorted(alike.items())
+        for reads, some in sorted(alike.items())
     ]
 
 
@@ -84,12 +84,12 @@ def rows(result: ChaosResult) -> list[tuple[str, ...]]:
     return [
         (
             kind if one is some[0] else "",
-            one.consistency,
+            one.reads,
             str(one.calls),
             str(one.failed),
             str(one.failed_per_reader),
             f"{one.latency_ms:.0f} ms",
-            f"{one.staleness_ms:.0f} ms",
+            "-" if one.reads == PULLS else f"{one.staleness_ms:.0f} ms",
         )
         for kind, some in by_kind(result).items()
         for one in some

@@ -21,7 +21,7 @@ import numpy as np
 import paramserver
 from paramserver.lab.chaos import asynchronous, counting
 from paramserver.lab.chaos.lines import Lines, LineTail
-from paramserver.lab.chaos.observed import ASYNCHRONOUS
+from paramserver.lab.chaos.observed import ASYNCHRONOUS, PULLS
 from paramserver.lab.chaos.reader import CONNECT_S, existing
 from paramserver.worker.errors import ParameterServerError
 
@@ -33,12 +33,13 @@ CONSISTENCIES: Mapping[str, Mapping[str, Any]] = {
 }
 """The readers take these options in turn."""
 BIN_S = 0.1
-LOOKUPS_PER_PULL = 9
+LOOKUPS_PER_PULL = 19
 
 
 class Call(NamedTuple):
     """One read. `steps` is the number of pushes of the slowest worker in a lookup's rows, and None for other calls."""
 
+    is_pull: bool
     begun_s: float
     ended_s: float
     error: str = ""
@@ -74,16 +75,16 @@ class Reader:
 
     def calls(self) -> Iterator[Call]:
         for read in itertools.cycle([self._look_up] * LOOKUPS_PER_PULL + [self._pull]):
-            begun_s = time.monotonic()
+            is_pull, begun_s = read == self._pull, time.monotonic()
             try:
                 counts = read()
             except ParameterServerError as error:
-                yield Call(begun_s, time.monotonic(), type(error).__name__)
+                yield Call(is_pull, begun_s, time.monotonic(), type(error).__name__)
                 continue
             ended_s, highest = time.monotonic(), self._highest.get(read, counts)
             self._highest[read] = np.maximum(highest, counts)
-            steps = int(counts.min()) if read == self._look_up else None
-            yield Call(begun_s, ended_s, steps=steps, went_back=bool((counts < highest).any()))
+            steps = None if is_pull else int(counts.min())
+            yield Call(is_pull, begun_s, ended_s, steps=steps, went_back=bool((counts < highest).any()))
 
     def _look_up(self) -> Any:
         """Return each worker's number of pushes in each row."""
@@ -122,8 +123,10 @@ def main() -> None:
             time.sleep(options.pace_ms / 1000)
             if time.monotonic() - calls[0].begun_s >= BIN_S:
                 acknowledged.update()
-                fields = summary(calls, acknowledged)
-                lines.write("reads", call.ended_s, reader=options.number, consistency=consistency, **fields)
+                for is_pull, group in itertools.groupby(calls, key=lambda one: one.is_pull):
+                    some, reads = list(group), PULLS if is_pull else consistency
+                    fields = summary(some, acknowledged)
+                    lines.write("calls", some[-1].ended_s, reader=options.number, reads=reads, **fields)
                 calls.clear()
 
 

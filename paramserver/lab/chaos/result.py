@@ -35,9 +35,10 @@ class Around:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReaderFigures:
-    """What the readers with one consistency experienced during some period."""
+    """What the readers experienced in one kind of read during some period."""
 
-    consistency: str
+    reads: str
+    """The consistency of these lookups, or "pulls" for the pulls of all readers."""
     calls: int
     errors: Mapping[str, int]
     """The number of failed calls, by the name of their exception."""

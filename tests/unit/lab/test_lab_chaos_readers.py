@@ -41,11 +41,11 @@ def mock_read(*results: Any) -> Any:
 
 def test_a_reader_notices_one_count_that_goes_back_even_after_an_error() -> None:
     """The rows have two columns per worker. In the third lookup, the total grows, but one count falls."""
-    rows = [np.array([[one, 0, other, 0]]) for one, other in ((3, 3), (9, 2), (9, 3), *[(9, 9)] * 14)]
+    rows = [np.array([[one, 0, other, 0]]) for one, other in ((3, 3), (9, 2), (9, 3), *[(9, 9)] * 34)]
     table: Any = SimpleNamespace(lookup=mock_read(rows[0], None, *rows[1:]))
     dense: Any = SimpleNamespace(pull=mock_read({"counts": np.array([5])}, {"counts": np.array([4])}))
-    calls = list(islice(Reader(table, dense).calls(), 20))
-    assert [number for number, call in enumerate(calls) if call.went_back] == [2, 19]
+    calls = list(islice(Reader(table, dense).calls(), 40))
+    assert [number for number, call in enumerate(calls) if call.went_back] == [2, 39]
     assert [(call.error, call.steps) for call in calls[:3]] == [("", 3), (TIMEOUT, None), ("", 2)]
 
 
@@ -55,7 +55,7 @@ def test_staleness_begins_when_the_first_missing_step_was_acknowledged(tmp_path)
         record.write("step", time_s, step=step)
     acknowledged = Acknowledgements(tmp_path / "pushed")
     acknowledged.update()
-    assert [acknowledged.staleness_s(Call(11.5, 30.0, steps=steps)) for steps in range(4)] == [1.5, 0.5, 0, 0]
+    assert [acknowledged.staleness_s(Call(False, 11.5, 30.0, steps=steps)) for steps in range(4)] == [1.5, 0.5, 0, 0]
 
 
 def calls_at(time_s: float, reader: int = 0, *, failed: int = 0, went_back: int = 0) -> ReaderCalls:
@@ -84,7 +84,7 @@ def test_a_read_that_goes_back_fails_the_run_even_before_the_fault() -> None:
 
 
 def test_readers_that_never_recover_fail_the_run() -> None:
-    assert "no call of reader 1" in judged(calls_at(2.0, 1), calls_at(5.5), calls_at(5.5, 1, failed=4)).invalid
+    assert "no lookup of reader 1" in judged(calls_at(2.0, 1), calls_at(5.5), calls_at(5.5, 1, failed=4)).invalid
 
 
 def test_readers_and_a_change_bring_their_own_worker() -> None:
