@@ -33,14 +33,14 @@ from paramserver.worker.checkpoint.load import Loader
 from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.checkpoint.shared_state import has_shared_state, read_with_shared_state
 from paramserver.worker.checkpoint.tables import SavedTable, spooled
-from paramserver.worker.cluster.catalogue import Catalogue, Description
+from paramserver.worker.cluster.catalogue import CHANGE_POLL_S, Catalogue, Description
 from paramserver.worker.cluster.companions import delete_companions, delete_constants
 from paramserver.worker.device.arrays import array_of
 from paramserver.worker.device.batches import with_host_arrays
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, RankTaken
 from paramserver.worker.push.initial_values import RunInThread
 from paramserver.worker.tables.applied_rows import APPLIED_KEY
-from paramserver.worker.tables.edits import POLL_S, RowEditor
+from paramserver.worker.tables.edits import RowEditor
 from paramserver.worker.tables.loading import RowLoader, pages_of
 
 log = logging.getLogger("paramserver")
@@ -200,7 +200,7 @@ async def _fence(catalogue: Catalogue, found: Description, rank: int) -> None:
                 raise RankTaken(
                     cause, hint, holder=taken.holder, holder_name=taken.holder_name, lease_ends_ms=taken.lease_ends_ms
                 ) from None
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(CHANGE_POLL_S)
 
 
 @dataclass(frozen=True)

@@ -40,6 +40,7 @@ GROUP = 0
 METADATA_ONLY = frozenset({GROUP})
 """The groups that a lock or a barrier needs."""
 PIN_RETRY_S = 0.1
+CHANGE_POLL_S = 0.1
 
 T = TypeVar("T")
 
@@ -283,6 +284,14 @@ class Catalogue:
     async def describe_again(self, model: Description) -> Description:
         """Return the model's current description. Raises the error from `why_gone` if it no longer exists."""
         return await self._of(model, self.describe(model=model.model))
+
+    async def outlast_change(self, model: Description) -> None:
+        """Wait until no change of the model is in progress, and raise if one has replaced it (T9 whole-changes).
+
+        Call this after a write, because a change in progress may have copied the model without that write.
+        """
+        while (await self.describe_again(model)).replacing:  # noqa: ASYNC110 (servers announce no loads)
+            await asyncio.sleep(CHANGE_POLL_S)
 
     async def why_gone(self, model: Description) -> ParameterServerError:
         """Return an error that explains why the model's id no longer exists."""

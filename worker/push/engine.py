@@ -744,7 +744,10 @@ class Engine:
         if from_step is None and synchronous and self.rank is not None and not self.in_flight:
             with contextlib.suppress(FailedPrecondition):  # A part of the step may be applied already.
                 return await change_rate(self._catalogue, self.model, learning_rate, self.step, None)
-        return await change_rate(self._catalogue, self.model, learning_rate, from_step, reached)
+        first = await change_rate(self._catalogue, self.model, learning_rate, from_step, reached)
+        if self.rank is None:  # No change succeeds while a rank is held.
+            await self._catalogue.outlast_change(self.model)
+        return first
 
     # --- diagnostics
 

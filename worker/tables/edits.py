@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -24,7 +23,6 @@ from paramserver.worker.transport.network import Method, Network
 from paramserver.worker.transport.refusals import older_server, to_error
 from paramserver.worker.transport.retry import note_transfer
 
-POLL_S = 0.1
 KEYS_MAX = PAGE_BYTES // 8
 """The most keys that one request finds or deletes."""
 
@@ -72,9 +70,7 @@ class RowEditor:
 
         await all_of(map(send, range(model.parts)))
         note_transfer(edit_id)
-        # A change in progress may have copied the rows before this edit. If it succeeds, this raises an error.
-        while (await self.catalogue.describe_again(model)).replacing:  # noqa: ASYNC110 (servers announce no loads)
-            await asyncio.sleep(POLL_S)
+        await self.catalogue.outlast_change(model)
         return None if any(one is None for one in found) else sum(int(one.sum()) for one in found)
 
     async def _find(

@@ -1,11 +1,14 @@
 """The rates and optimizers that a model reports for its tables are the applied ones."""
 
+import asyncio
+
 import pytest
 
 import paramserver
 from paramserver import Change, errors
 from paramserver.cli.models.models import _described
 from paramserver.worker.checkpoint.load import Loader
+from paramserver.worker.cluster.catalogue import Catalogue
 from tests.process.online_helpers import table
 
 
@@ -65,3 +68,20 @@ def test_a_rate_that_is_set_during_a_change_is_not_lost(client, monkeypatch):
     with pytest.raises(errors.FailedPrecondition, match="learning rate"):
         opened(client, mode, Change(), ads=0.1, users=0.2)
     assert applied_rates(opened(client, mode, Change(), ads=0.1, users=0.2)) == {"ads": 0.05, "users": 0.1}
+
+
+def test_a_rate_that_a_change_can_no_longer_notice_is_not_acknowledged(cluster, client, monkeypatch):
+    mode, real, setting = paramserver.asp(), Catalogue.open, []
+    opened(client, mode, ads=0.1).close()
+    operator = cluster.connect().model("rates")
+
+    async def set_rate_first(catalogue, model, epoch, replaces=None):
+        setting.append(cluster.start_thread(operator.set_learning_rate, 0.05))
+        while not (await catalogue.describe_again(replaces)).rates:
+            pass
+        await asyncio.sleep(1)
+        return await real(catalogue, model, epoch, replaces)
+
+    monkeypatch.setattr(Catalogue, "open", set_rate_first)
+    opened(client, mode, Change(), ads=0.1, users=0.2)
+    assert isinstance(setting[0].exception(), errors.FailedPrecondition)
