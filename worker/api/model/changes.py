@@ -15,11 +15,11 @@ from paramserver.worker.checkpoint.change import Plan, planned, warn_not_reset
 from paramserver.worker.checkpoint.change_copy import apply_change
 from paramserver.worker.checkpoint.load import GIVE_UP_TIMEOUT_S
 from paramserver.worker.checkpoint.save import Saver
-from paramserver.worker.cluster.catalogue import Description
+from paramserver.worker.cluster.catalogue import CHANGE_POLL_S, Description
 from paramserver.worker.cluster.locks import Claim
 from paramserver.worker.errors import FailedPrecondition, NotFound, SpecMismatch
 from paramserver.worker.push.initial_values import Initial, RunInThread
-from paramserver.worker.tables.edits import POLL_S, RowEditor
+from paramserver.worker.tables.edits import RowEditor
 from paramserver.worker.tables.loading import InitialRows
 from paramserver.worker.tables.names import full_name, places
 from paramserver.worker.transport.refusals import older_server
@@ -55,7 +55,7 @@ class ModelChanger:
                     due = await self._due(asked)
                     if due is None or (not due[0].replacing and await self._applied(*due, initial, rows, turn)):
                         continue
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(CHANGE_POLL_S)
         if found.spec.history is None and not self._changed:
             tables = places(asked.tables)
             removed = [name for one in self.changes for name in one.remove if full_name(name, tables) in tables]
