@@ -125,7 +125,7 @@ class FaultySocket:
             pass
         if self.ended:
             return 0  # After a shutdown, the kernel still returns the bytes that it had buffered.
-        if block and count == len(into):
+        if count >= BLOCK_BYTES_MIN:  # A lane that reads ahead does not fill its buffer.
             self.carried = True
         return count
 
