@@ -20,6 +20,7 @@ The other modules add optional features:
 - `control.py` and `block_progress.py` support global clipping and sending during the backward pass.
 - `error_feedback.py` supports lossy codecs, and `row_step.py` supports embedding tables.
 - `asynchronous.py` implements ASP and SSP. `rounds.py` and `round_buffers.py` implement DiLoCo rounds.
+- `direct.py` sends a small asynchronous push from the script's thread, and `positions.py` stores its place in a stream.
 - `local_update.py` repeats the servers' update on the worker.
 - `diagnostics.py` describes what a step is waiting for.
 - `initial_values.py` uploads the first weights of a new model.

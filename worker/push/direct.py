@@ -66,7 +66,7 @@ class DirectTask(LoopTask[T]):
         self._coroutine.close()
 
     def begin(self) -> None:
-        if not super().done():
+        if not super().done():  # Ctrl-C can interrupt `finish` after it has set the result.
             super().begin()
 
     def receive(self, timeout_s: float) -> None:
@@ -86,6 +86,7 @@ class DirectTask(LoopTask[T]):
             self.stream.wake_receiver()
 
     def done(self) -> bool:
+        """Also receive the responses that have arrived, because the lane's thread may be resting."""
         if not self.is_finished and not super().done():
             self._receive(0)
             if not self.is_finished:
@@ -110,6 +111,8 @@ class DirectTask(LoopTask[T]):
 
 
 class DirectFuture(Future[T]):
+    """The future of a direct push. The thread that waits for it receives the response, if it may block."""
+
     _job: DirectTask[T]
 
     def _wait(self, timeout: float | None) -> T:
@@ -189,7 +192,7 @@ class DirectPusher(GroupPusher):
             self._loop.call_soon_threadsafe(self._watch, None)
         stream.send_now(frames)
 
-    # --- on the receiving thread
+    # --- on the thread that receives
 
     def _received(self, frame: BlockFrame) -> bool:
         """Handle a plain acknowledgement and return True. Otherwise, leave it and all later responses to the loop."""

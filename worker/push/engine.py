@@ -1,7 +1,8 @@
 """Runs the steps and pulls of one open model in one worker.
 
 An `Engine` owns the worker's rank, one push stream per Raft group, and the step in flight. It runs on the client's
-event loop and sees the tensors only as one flat buffer. A block's version is the number of updates that it has had.
+event loop, except for direct pushes (`direct.py`), and sees the tensors only as one flat buffer. A block's version is
+the number of updates that it has had.
 
 It keeps these invariants (S6 two-versions):
 
