@@ -30,6 +30,7 @@ from paramserver.numerics.norms import NO_NORM, is_norm
 from paramserver.numerics.types import BLOCK_BYTES_MAX, RANKS_MAX, GradientCodec
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.protos import enum_value
+from paramserver.wire.varint import varint
 
 PROTOCOL = 1
 """The protocol version that is sent in `PushHello.protocol`."""
@@ -344,7 +345,7 @@ def block_header(frame: BlockFrame) -> bytes:
 
 def with_step(header: bytes, step: int) -> bytes:
     """Set the step in the result of `block_header`. In protobuf, the last value of a field counts."""
-    return header + _STEP_TAG + _varint(step)
+    return header + _STEP_TAG + varint(step)
 
 
 def decode_block(data: bytes) -> BlockFrame:
@@ -404,10 +405,10 @@ def _norm(header: Any) -> float:
 
 def join_frame(header: bytes, payload: bytes | memoryview) -> bytes:
     """Encode the header and the payload as one message, copying the payload once. Omit an empty payload."""
-    prefix = b"\x0a" + _varint(len(header)) + header
+    prefix = b"\x0a" + varint(len(header)) + header
     if not len(payload):
         return prefix
-    return b"".join((prefix, b"\x7a", _varint(len(payload)), payload))
+    return b"".join((prefix, b"\x7a", varint(len(payload)), payload))
 
 
 def split_frame(data: bytes) -> tuple[memoryview, memoryview] | None:
@@ -458,15 +459,6 @@ def parse_header(kind: Any, data: bytes) -> Any:
     except DecodeError:
         name = kind.DESCRIPTOR.name
         raise invalid("frame", f"a {name}", f"{len(data)} bytes that cannot be parsed") from None
-
-
-def _varint(value: int) -> bytes:
-    out = bytearray()
-    while value > 0x7F:
-        out.append(value & 0x7F | 0x80)
-        value >>= 7
-    out.append(value)
-    return bytes(out)
 
 
 def _read_varint(data: bytes, at: int) -> tuple[int, int]:
