@@ -146,9 +146,17 @@ class Freshness:
                 self._schedule(self._next)
 
     def last(self, group: GroupId) -> Confirmation | None:
-        """Return the group's newest confirmation if it is still valid."""
+        """Return the group's newest confirmation if it is still valid.
+
+        From now on, it is valid only for the present state or a later one. A replica that is rebuilt from an older
+        snapshot therefore needs a new confirmation, and its bounded reads never go back.
+        """
         known = self._last.get(group)
-        return known if known is not None and self.holds(group, known) else None
+        if known is None or (applied := self._applied(group, known)) < known.index:
+            return None
+        if applied > known.index:
+            known = self._last[group] = Confirmation(known.replica, applied, known.as_of_s)
+        return known
 
     async def within(self, group: GroupId, bounded_ms: int) -> Confirmation:
         """Confirm that the local state is at most `bounded_ms` old, or raise a `Refusal` that reports its age."""
@@ -172,11 +180,15 @@ class Freshness:
 
         It becomes invalid if the replica, or the replica's state, is replaced after the confirmation was made.
         """
+        return self._applied(group, known) >= known.index
+
+    def _applied(self, group: GroupId, known: Confirmation) -> int:
+        """Return the applied index of the confirmed replica, or -1 if it was replaced or cannot be read."""
         hosted = self._groups.hosted.get(group)
         if hosted is None or hosted.replica != known.replica:
-            return False
+            return -1
         applied = hosted.handle.readable_index()
-        return applied is not None and applied >= known.index
+        return -1 if applied is None else applied
 
     def _refusal(self, group: GroupId, refused: Refused) -> Refusal:
         if refused.busy:

@@ -138,6 +138,20 @@ def test_bounded_pull_reuses_a_recent_confirmation_and_reports_its_age() -> None
     run(scenario)
 
 
+def test_bounded_pull_needs_a_new_confirmation_after_the_replica_went_back() -> None:
+    """The replica was confirmed at entry 10, served entry 20, and was then rebuilt from a snapshot of entry 15."""
+
+    async def scenario(world: World) -> None:
+        world.handle.answer = ReadIndex(10, age_ms=0)
+        await world.frame(bounded_ms=1000)
+        world.handle.current.core = Core(applied_index=20)
+        await world.frame(bounded_ms=1000)
+        world.handle.current.core, world.handle.answer = Core(applied_index=15), NO_LEADER
+        assert (await world.refusal(bounded_ms=1000)).reason is Reason.UNCONFIRMED
+
+    run(scenario)
+
+
 def test_bounded_pull_works_without_quorum_until_its_limit() -> None:
     """A majority is lost. With a staleness limit of 1 s, a pull succeeds after 0.9 s and fails after 1.1 s."""
 
