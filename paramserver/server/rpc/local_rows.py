@@ -54,7 +54,8 @@ class TableModel:
     """The local parts that have passed all checks for this model."""
 
 
-class Rows(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class Rows:
     """The rows of all keys of a request, in their order, and the state of each wanted part."""
 
     values: Flat
@@ -71,7 +72,8 @@ class _Served(NamedTuple):
     """The shard's record of its model, generation and placement."""
 
 
-class _Ready(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class _Ready:
     """A part whose replica satisfies a request now."""
 
     shard: TableShard
@@ -266,8 +268,8 @@ def _gather(
 ) -> Rows | Refusal | None:
     """Read the rows, on any thread. Return None if a table stays locked for `lock_s`, where -1 means no limit."""
     # Synchronous parts are read at one version. Asynchronous parts share no version, and are read as they are now.
-    version = None if ready[0].shard.asynchronous else min(one.version for one in ready)
-    newest = [one.version if version is None else version for one in ready]
+    version = None if ready[0].shard.asynchronous else min([one.version for one in ready])
+    newest = [0] * len(ready)
     values, start = np.empty(size // 4, FLOAT), 0
     for table, hashes in request.keys:
         stop = start + model.tables[table].dim * len(hashes)
@@ -276,20 +278,21 @@ def _gather(
             if not missing:
                 break
             store = one.shard.stores[table]
-            if not store.lock.acquire(timeout=lock_s):
+            if not store.lock.acquire(True, lock_s):
                 return None
             try:
                 missing -= store.lookup_own(hashes, version, rows)
                 if version is None and store.step > newest[at]:
                     newest[at] = store.step
             except StepGone:
-                return rows_gone(one.shard, newest[at])
+                return rows_gone(one.shard, version or 0)
             finally:
                 store.lock.release()
         if missing:
             return invalid("keys", "hashes of the requested parts", f"{missing} others")
     parts, age_ms = [], 0
-    for one, highest in zip(ready, newest, strict=True):
-        parts.append(PartRead(one.version if version is None else version, highest, one.shard.edits.count, one.applied))
+    for at, one in enumerate(ready):
+        read = one.version if version is None else version
+        parts.append(PartRead(read, max(read, newest[at]), one.shard.edits.count, one.applied))
         age_ms = max(age_ms, one.age_ms)
     return Rows(values, age_ms, parts)

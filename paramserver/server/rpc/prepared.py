@@ -20,7 +20,7 @@ from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.interface import GroupId
 from paramserver.consensus.core.quorum_read import NO_REPORT, ReplicaReport
 from paramserver.net import lanes
-from paramserver.server.observe.load import Load
+from paramserver.server.observe.load import Load, StreamLoad
 from paramserver.server.observe.reads import ReadLabels, read_labels
 from paramserver.server.rpc.admission import Quota
 from paramserver.server.rpc.calls import SERVER_DEADLINE_MS, Context, parse
@@ -119,14 +119,23 @@ class PreparedLookups:
         self._now_s = asyncio.get_running_loop().time
         self._labels: dict[tuple[int, bool], ReadLabels] = {}
         self._arrived_s = 0.0
+        self._probe: tuple[bytes | bytearray | None, Request] = None, Request(PROBE, 0, (), (), ())
+        """The last probe and its request. A witness receives the same one for every lookup."""
+        self._traffic: dict[int, StreamLoad] = {}
+        """The traffic counters of each part."""
 
     def decode(self, message: bytes | bytearray) -> Request:
         """Decode a request that has just arrived. Raises `Refusal`."""
+        if message == self._probe[0]:
+            return self._probe[1]
         self._arrived_s = self._now_s()
         try:
-            return prepared.decode_request(message)
+            request = prepared.decode_request(message)
         except ValueError as error:
             raise invalid("message", "a lookup", str(error)) from None
+        if request.flags & PROBE and not request.keys:
+            self._probe = message, request
+        return request
 
     def respond_at_once(self, request: Request) -> list[memoryview] | None:
         """Return the buffers of the response, or None if the caller must use `respond_later`."""
@@ -197,7 +206,9 @@ class PreparedLookups:
 
     def _served(self, request: Request, rows: Rows, reports: list[ReplicaReport]) -> list[memoryview]:
         data, load = rows.values.view("u1").data, self._service.load
-        load.stream(self._model.groups[request.wanted[0][0]], self._model.model).pulled(len(data))
+        if (part := request.wanted[0][0]) not in self._traffic:
+            self._traffic[part] = load.stream(self._model.groups[part], self._model.model)
+        self._traffic[part].pulled(len(data))
         confirmed = request.bounded_ms or request.flags & (LINEARIZABLE | QUORUM)
         load.reads.served(self._labels_of(request), self._now_s() - self._arrived_s, rows.age_ms if confirmed else None)
         return prepared.encode_response(crc32c(data), rows.age_ms, [*rows.parts, *reports], data)
