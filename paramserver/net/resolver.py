@@ -12,7 +12,7 @@ import time
 from collections.abc import Collection, Iterator
 
 FRESH_S = 5.0
-"""A command that waits resolves a name again once its result is this old, because hosts come and go."""
+"""A command that waits resolves a name again once its result is this old, because its hosts can change."""
 PATIENCE_S = 1.0
 """How long a lookup may hold up a caller that has an alternative: the other entries of a list, or an earlier result."""
 HINT = "check the name and this machine's name servers (/etc/resolv.conf), or pass IP addresses"

@@ -1,4 +1,4 @@
-"""Plain `position=` counts each event once, whatever the loop and whoever held the rank in between (S27 positions)."""
+"""Plain `position=` counts each event once, in any loop and after any other holder of the rank (S27 positions)."""
 
 from contextlib import contextmanager
 
