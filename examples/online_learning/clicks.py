@@ -50,14 +50,14 @@ def train(arguments):
     changes = [paramserver.Change(name=f"l1={arguments.l1}"), paramserver.Change(ranks=ranks)]
     with paramserver.connect() as client:
         model = client.model("clicks", tables=tables, mode=paramserver.asp(), rank=rank, ranks=ranks, change=changes)
-        for batch in model.stream(paramserver.FileSource(arguments.stream), follow=arguments.follow):
+        for batch in model.stream(paramserver.FileSource(arguments.stream, "*.jsonl"), follow=arguments.follow):
             try:
                 events = [json.loads(line) for line in batch]
                 keys, clicked = keys_of(events), np.array([event["clicked"] for event in events], np.float32)
                 errors = probabilities(model.tables["weights"], keys) - clicked
                 gradients = np.broadcast_to(errors[:, None, None], (*keys.shape, 1))
                 model.push(rows={"weights": (keys, gradients), "seen": (keys[:, 1], np.full((len(keys), 1), -1.0))})
-            except (ValueError, KeyError, paramserver.errors.NonFinite) as error:
+            except (ValueError, KeyError, TypeError, paramserver.errors.NonFinite) as error:
                 batch.skip(error)
         print(f"reached the end of the stream at step {model.step}")
 

@@ -58,7 +58,7 @@ def train(source, follow):
                 loss = nn.functional.binary_cross_entropy_with_logits(net(keys), clicked)
                 loss.backward()
                 optimizer.step()
-            except (ValueError, KeyError, paramserver.errors.NonFinite) as error:
+            except (ValueError, KeyError, TypeError, paramserver.errors.NonFinite) as error:
                 batch.skip(error)
                 continue
             total, count = total + loss.item() * len(batch), count + len(batch)
@@ -76,4 +76,4 @@ if __name__ == "__main__":
     if given.brokers:
         train(paramserver.KafkaSource(given.brokers, given.stream), given.follow)
     else:
-        train(paramserver.FileSource(given.stream), given.follow)
+        train(paramserver.FileSource(given.stream, "*.jsonl"), given.follow)

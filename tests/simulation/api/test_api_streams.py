@@ -126,6 +126,15 @@ def test_a_loop_must_push_each_batch_once(client, caplog):
     assert miscounted(client, source) == []
 
 
+def test_a_batch_cannot_be_pushed_after_its_loop_has_ended(client):
+    source, model = MemorySource(20), counter(client)
+    batch = next(model.stream(source, batch_size=8))
+    with pytest.raises(errors.FailedPrecondition, match="reads partition 0 from 0 to 8 again"):
+        push(model, batch)
+    train(model, source)
+    assert miscounted(client, source) == []
+
+
 def test_a_rejected_batch_is_named_and_can_be_skipped(client, caplog):
     source, model = MemorySource(20), counter(client)
     for batch in model.stream(source, batch_size=8, follow=False):

@@ -49,6 +49,19 @@ def test_files_are_read_by_complete_lines_and_equally(tmp_path, caplog):
     assert "0.jsonl has no newline yet" in caplog.text
 
 
+def test_files_from_windows_give_the_same_events(tmp_path):
+    (tmp_path / "0.csv").write_bytes(b"\xef\xbb\xbfa,b\r\nc,d\r\n")
+    assert with_reader(FileSource(tmp_path), drain, {}) == ([b"a,b", b"c,d"], {0: 13})
+
+
+@pytest.mark.parametrize(("original", "copy"), [("0.jsonl", "0.jsonl.bak"), ("a.log", "a.log.1"), ("a.log", "a.log~")])
+def test_a_copy_of_a_file_is_rejected(tmp_path, original, copy):
+    for name in (original, copy):
+        (tmp_path / name).write_bytes(b"a\n")
+    with pytest.raises(errors.InvalidArgument, match="looks like a copy"):
+        FileSource(tmp_path).partitions()
+
+
 def test_files_that_are_missing_replaced_or_ambiguous_are_errors(tmp_path):
     with pytest.raises(errors.Unavailable, match="No such file or directory"):
         FileSource(tmp_path / "missing").partitions()

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from paramserver.worker.api.model.creation import start_over
 from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import ParameterServerError
+from paramserver.worker.errors import FailedPrecondition, ParameterServerError
 from paramserver.worker.push.positions import Position
 
 log = logging.getLogger("paramserver")
@@ -93,6 +93,8 @@ class TrainingLoop:
         """Called if a training loop begins with no steps left to run. The callback may raise an error."""
         self.on_worker: WorkerSteps | None = None
         self.stream: OpenStream | None = None
+        self.abandoned_batch = ""
+        """Describes the batch in which the last stream ended without a push. A later push of it would count twice."""
         self.before_stream: Callable[[], None] | None = None
         """Called by `Model.stream`. An adapter that cannot train on a stream raises an error."""
         self.step_without_gradient: Callable[[], None] | None = None
@@ -114,7 +116,14 @@ class TrainingLoop:
         """Return the position that a push carries. Raises FailedPrecondition if a stream has no batch for it."""
         if given is None:
             given = self.adapter_position
-        return given if self.stream is None else self.stream.position_of_push(given)
+        if self.stream is not None:
+            return self.stream.position_of_push(given)
+        if self.abandoned_batch and given is None:
+            raise FailedPrecondition(
+                f"the loop over model.stream() has ended, and the next one reads {self.abandoned_batch} again",
+                "push inside the loop, or keep the iterator in a variable while you call next() on it",
+            )
+        return given
 
     def naming_batch(self) -> contextlib.AbstractContextManager[None]:
         """Return a context that adds the offsets of a stream's batch to an error that rejects its gradient."""

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import logging
 import math
 import os
+from collections.abc import Collection
 from pathlib import Path
 
 from paramserver.wire.offsets import Offsets, Partition
@@ -20,9 +22,9 @@ TAIL_BYTES = 4096
 class FileSource:
     """A directory of append-only files for `Model.stream`, with one file per partition and one event per line.
 
-    An event is the bytes of a line without its newline, and an offset is a number of bytes. A line counts once its
-    newline is written. A file such as `3.jsonl` is partition 3, and any other file is identified by its name, so do not
-    rename files. Names that start with a dot are ignored.
+    An event is the bytes of a line without its LF or CRLF, and without a UTF-8 byte order mark. An offset is a number
+    of bytes. A line counts once its newline is written. A file such as `3.jsonl` is partition 3, and any other file is
+    identified by its name, so do not rename or copy files. Names that start with a dot are ignored.
 
     Args:
         directory: The directory, which every worker must be able to read.
@@ -50,6 +52,7 @@ class FileSource:
                 if paths.setdefault(partition, path) != path:
                     cause = f"the files {paths[partition]} and {path} are both partition {partition!r}"
                     raise InvalidArgument(cause, "pass a pattern that selects only one of them")
+            _reject_copies(paths.values())
             self._paths = self._paths | paths
             ends = {partition: _end_of_lines(path) for partition, path in paths.items()}
             return {partition: range(end) for partition, end in ends.items() if end is not None}
@@ -95,9 +98,20 @@ class FileSource:
                 if not line.endswith(b"\n"):
                     self._unfinished.add(path)
                     break
-                lines.append(line[:-1])
+                event = line[:-1].removesuffix(b"\r")
+                lines.append(event if offset else event.removeprefix(codecs.BOM_UTF8))
                 offset += len(line)
         return lines, offset
+
+
+def _reject_copies(paths: Collection[Path]) -> None:
+    """Reject a file such as `0.jsonl.bak` or `app.log.1` beside its original, because its events would count twice."""
+    known = set(paths)
+    for path in paths:
+        for original in (path.with_suffix(""), path.with_name(path.name.rstrip("~") or path.name)):
+            if original != path and original in known:
+                cause = f"{path} looks like a copy of {original}, whose events would then count twice"
+                raise InvalidArgument(cause, "pass a pattern that selects only the partitions, such as '*.jsonl'")
 
 
 def _end_of_lines(path: Path) -> int | None:

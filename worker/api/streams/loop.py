@@ -110,7 +110,7 @@ class StreamLoop:
     def run(self) -> Run[None]:
         if self._steps.stream is not None:
             self._steps.stream.close()
-        self._steps.stream = self
+        self._steps.stream, self._steps.abandoned_batch = self, ""
         try:
             yield from self._finish_push()
             yield from self._resume()
@@ -126,6 +126,7 @@ class StreamLoop:
         if self._batch and not self._is_pushed:
             message = "the loop over model %r ended in a batch that was not pushed, and will be read again: %s"
             log.warning(message, self._handle.name, described(self._last))
+            self._steps.abandoned_batch = described(self._last)
         if self._reading is not None:
             self._reading._job.stop()
         self._reader.close()
@@ -231,8 +232,9 @@ class StreamLoop:
             raise InvalidArgument("position= was passed in a loop over model.stream()", "omit it; the stream sets it")
         if self._batch is None or self._is_pushed:
             raise FailedPrecondition(
-                "a batch of model.stream() was pushed twice, or after batch.skip()",
-                "push once per batch; add up several gradients with accumulate()",
+                "a batch of model.stream() was pushed twice, or after batch.skip(); the first of these calls has "
+                f"stored the offsets of all its events, so they are not read again: {described(self._last)}",
+                "push once per batch, and pass a smaller batch_size for smaller steps",
             )
         return self._last.as_position() if self._pending is None else self._pending
 
