@@ -9,6 +9,13 @@ const { Reader: Stub } = grpc.loadPackageDefinition(load("reader.proto")).params
 const RETRIED = [grpc.status.UNAVAILABLE, grpc.status.DEADLINE_EXCEEDED, grpc.status.RESOURCE_EXHAUSTED];
 const ATTEMPTS = 20;
 
+/** Returns a key as a signed 64-bit integer. Protobuf would silently wrap a larger one, and a large Number is rounded. */
+function keyOf(key) {
+  const exact = typeof key === "number" && !Number.isSafeInteger(key) ? null : BigInt(key);
+  if (exact === null || exact < -(2n ** 63n) || exact >= 2n ** 64n) throw new RangeError(`key ${key} is not an exact 64-bit integer`);
+  return String(BigInt.asIntN(64, exact));
+}
+
 export class Reader {
   constructor(servers, environment = process.env) {
     Object.assign(this, { metadata: metadataOf(environment), clusterName: clusterNameOf(environment), current: 0 });
@@ -17,7 +24,7 @@ export class Reader {
 
   /** Returns `{version, rows}`, with a Float32Array for each key. `options` may have `bounded_ms`. */
   async rows(model, table, keys, options = {}) {
-    const { version, tables } = await this.#call("GetRows", { model, tables: [{ table, keys: keys.map(String) }], ...options });
+    const { version, tables } = await this.#call("GetRows", { model, tables: [{ table, keys: keys.map(keyOf) }], ...options });
     const [{ dim, values }] = tables;
     return { version, rows: keys.map((_, at) => Float32Array.from(values.slice(at * dim, (at + 1) * dim))) };
   }
@@ -29,6 +36,7 @@ export class Reader {
   }
 
   async #call(method, request) {
+    const problems = new Map();
     for (let attempt = 1; ; attempt++) {
       const stub = this.stubs[this.current];
       try {
@@ -37,7 +45,10 @@ export class Reader {
       } catch (error) {
         // A stale address may belong to another cluster, so give each of the other servers a chance.
         const isForeign = error.code === grpc.status.FAILED_PRECONDITION && attempt < this.stubs.length;
-        if (!(RETRIED.includes(error.code) || isForeign) || attempt === ATTEMPTS) throw new Error(`${grpc.status[error.code]}: ${error.details}`);
+        const problem = `${grpc.status[error.code]}: ${error.details}`;
+        if (!RETRIED.includes(error.code) && !isForeign) throw new Error(problem);
+        problems.set(stub, problem);
+        if (attempt === ATTEMPTS) throw new Error([...problems.values()].join("\n"));
         this.current = (this.stubs.indexOf(stub) + 1) % this.stubs.length;
         await sleep(Math.random() * Math.min(1000, 5 * 2 ** attempt));
       }

@@ -63,7 +63,7 @@ def check(folder: Path, manifest: Manifest, progress: Progress) -> list[str]:
             problems.append(f"{one.name}: {error.cause}")
         before += one.stored.size
     if problems:
-        raise Damaged(f"{str(folder)!r}: {listed(problems)}", f"{_ANOTHER}, or restore this one without those")
+        raise Damaged(f"{str(folder)!r}: {listed(problems)}", f"{_ANOTHER}, or restore this one, which omits those")
     return warnings
 
 
