@@ -202,6 +202,17 @@ def test_a_linearizable_read_avoids_a_replica_that_was_cut_off(cluster, read):
 
 
 @pytest.mark.parametrize("read", [look_up, pull])
+def test_an_asynchronous_worker_reads_its_own_pushes(cluster, read):
+    counter = Counter(cluster)
+    for behind in cluster.machines:
+        with cluster.cut_off([behind]):
+            for _ in range(4):
+                counter.push()
+                assert read(counter.model)[1].min() == counter.model.step
+        sleep(3)
+
+
+@pytest.mark.parametrize("read", [look_up, pull])
 def test_any_state_is_not_that_of_a_replica_that_was_cut_off(cluster, read):
     counter = Counter(cluster)
     handles = [cluster.connect().model("counts") for _ in range(3)]
