@@ -54,6 +54,8 @@ class Example(NamedTuple):
     result: str = "."
     program: str = "python"
     flags: str = ""
+    after: str = ""
+    """Another example of the same directory, with its arguments, that must run first."""
 
     @property
     def path(self) -> Path:
@@ -63,6 +65,8 @@ class Example(NamedTuple):
     @property
     def command(self) -> str:
         script = f"{self.program} {self.name}.py {self.arguments}".strip()
+        if self.after:
+            script = f"python {self.after} && {script}"
         workers = f"-n {self.workers} " if self.workers > 1 else ""
         return f"paramserver launch {self.flags}{workers}--local-servers state -- " + (
             f"sh -c '{script}'" if "$" in script or "&&" in script else script
@@ -110,6 +114,8 @@ EXAMPLES = (
             "worker killed midway.", 4, result="result"),
     Example("clicks", "FTRL on a partitioned stream, with every event counted once. [The tutorial](tutorial-online.md) "
             "also serves it.", arguments="produce stream && python clicks.py train stream", result="reached"),
+    Example("deepfm", "A small DeepFM in PyTorch on the stream of `clicks.py`, so copy that file too.", extras="torch",
+            after="clicks.py produce stream", arguments="stream", result="loss"),
 )  # fmt: skip
 BY_NAME = {example.name: example for example in EXAMPLES}
 SEEDED = ("federated", "federated --server adam", "ensemble", "maddpg", "mapreduce_stats")
@@ -121,7 +127,8 @@ def run(example: Example) -> dict[str, Any]:
     environment |= {"HF_HUB_OFFLINE": "1", "HF_HUB_DISABLE_TELEMETRY": "1"}
     command = [*(isolation.prefix() if "ray" in example.extras.split(",") else ()), "/bin/sh", "-c", example.command]
     with tempfile.TemporaryDirectory() as directory:
-        shutil.copy(example.path, directory)
+        for name in (example.path.name, *example.after.split()[:1]):
+            shutil.copy(example.path.with_name(name), directory)
         began = time.monotonic()
         done = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True)
         seconds = time.monotonic() - began
