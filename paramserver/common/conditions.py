@@ -30,6 +30,8 @@ class Condition(StrEnum):
     """No server responds at the address of a node to add."""
     STARTING = "STARTING"
     """The server is still reading its log."""
+    RESTARTED = "RESTARTED"
+    """The replica has had no leader since it started, so it has not applied the end of its log."""
     ONE_SIDED_TLS = "ONE_SIDED_TLS"
     """Only one side of a connection uses TLS. Clients find this condition and the next one themselves."""
     UNTRUSTED_PEER = "UNTRUSTED_PEER"

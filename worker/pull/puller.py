@@ -23,6 +23,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.model.layout import Layout
 from paramserver.model.spec import STEP_MAX
@@ -70,6 +71,8 @@ PIECES_MAX = 64
 """The total number of concurrent pieces in one pull. Each Raft group always gets at least one."""
 UNCONFIRMED_S = 0.1
 """After no replica of a group could confirm a read, further reads that allow it skip the attempt for this long."""
+ELECTION_S = 3.0
+"""How long a handle waits for restarted replicas to elect a leader, before it continues unconfirmed."""
 PROBE_S = 60.0
 """The longest time for which a silent server is avoided. Keepalive pings close a dead connection sooner."""
 BACKOFF = BackoffOptions(first_ms=5, most_ms=100)
@@ -154,6 +157,8 @@ class _Round:
     asked: set[str] = field(default_factory=set)
     unconfirmed: dict[str, int] = field(default_factory=dict)
     """The replicas that could not confirm their state, with the log index that each has applied."""
+    restarted: set[str] = field(default_factory=set)
+    """Those of them that have had no leader since they started."""
     later_ms: list[int] = field(default_factory=list)
     """The retry delays that replicas requested. The next round begins after the shortest delay."""
 
@@ -196,6 +201,7 @@ class Puller:
         self._arrived = arrived
         self._replicas = replicas or ReplicaChooser(now_s=lambda: asyncio.get_running_loop().time())
         self.floors = Floors(self._replicas.now_s)
+        self._restarted_since_s: dict[int, float] = {}
         self._unconfirmed: dict[int, tuple[float, dict[str, int]]] = {}
         """For each group that could not confirm a read: when to try again, and what each replica had applied."""
         self.problems: dict[int, str] = {}
@@ -265,11 +271,13 @@ class Puller:
             if await self._ask_each(shard, missing, order, this, backoff):
                 if order.want.consistency.optional:
                     self._unconfirmed.pop(shard.group, None)
+                    self._restarted_since_s.pop(shard.group, None)
                 return
             # Some replicas could not confirm that their state is current. This pull is allowed to fall back to an
             # unconfirmed state, which may be old. But if other replicas were only slow or busy, it first tries them a
             # second time.
-            if this.unconfirmed and (this.asked <= this.unconfirmed.keys() or not first_round):
+            may_fall_back = this.unconfirmed and (this.asked <= this.unconfirmed.keys() or not first_round)
+            if may_fall_back and not self._awaits_election(shard.group, this):
                 self._unconfirmed[shard.group] = self._replicas.now_s() + UNCONFIRMED_S, this.unconfirmed
                 last = _Round(gone, hurries=True, applied=this.unconfirmed)
                 if await self._ask_unconfirmed(shard, missing, order, last, backoff):
@@ -279,6 +287,13 @@ class Puller:
                 raise to_error(next(iter(gone.values())))
             await asyncio.sleep(backoff.next_s(min(this.later_ms, default=0)))
             first_round = False
+
+    def _awaits_election(self, group: int, this: _Round) -> bool:
+        """Return whether to wait for a leader, because all replicas that responded would serve an early state."""
+        if this.unconfirmed.keys() - this.restarted:
+            return False
+        now_s = self._replicas.now_s()
+        return now_s - self._restarted_since_s.setdefault(group, now_s) < ELECTION_S
 
     async def _ask_unconfirmed(
         self, shard: ShardLocation, missing: set[int], order: _Order, this: _Round, backoff: Backoff
@@ -343,6 +358,8 @@ class Puller:
         """Record a rejection, or raise it if it is final. Return whether the replica has failed."""
         if refusal.reason is Reason.UNCONFIRMED and want.consistency.optional:
             this.unconfirmed[address] = refusal.applied
+            if refusal.condition == Condition.RESTARTED:
+                this.restarted.add(address)
             return False
         this.later_ms.append(refusal.retry_after_ms)
         if refusal.reason is Reason.GONE:

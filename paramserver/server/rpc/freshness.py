@@ -24,6 +24,7 @@ from collections.abc import Callable, Collection
 from dataclasses import field
 from functools import partial
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, ReplicaId
@@ -205,6 +206,7 @@ class Freshness:
             group=group,
             term=refused.term,
             retry_after_ms=RETRY_AFTER_MS,
+            condition=Condition.RESTARTED if hosted is not None and not hosted.handle.has_had_leader else "",
             applied=0 if hosted is None else hosted.handle.readable_index() or 0,
         )
 

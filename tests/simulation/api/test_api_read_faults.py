@@ -173,6 +173,21 @@ def test_a_handle_fails_instead_of_going_back(cluster, read, write):
 
 
 @pytest.mark.parametrize("read", [look_up, pull])
+def test_a_first_read_waits_for_the_election_of_restarted_servers(cluster, read):
+    Counter(cluster).push()
+    handle = cluster.connect().model("counts")
+    with cluster.cut_off(cluster.machines[:1]), cluster.cut_off(cluster.machines[1:2]):
+        for machine in cluster.machines:
+            machine.kill("the test")
+            machine.start()
+        sleep(0.5)
+        reading = cluster.start_thread(read, handle)
+        sleep(1)
+    found, counts, _ = reading.result()
+    assert (found.confirmed, counts.min()) == (True, 1)
+
+
+@pytest.mark.parametrize("read", [look_up, pull])
 def test_without_a_quorum_the_most_advanced_replica_responds(cluster, read):
     counter = Counter(cluster)
     handles = [cluster.connect().model("counts") for _ in range(4)]

@@ -39,6 +39,8 @@ class Status:
 class Handle:
     """A mock group handle. Read index requests wait in `read_requests`, unless `answer` supplies a response."""
 
+    has_had_leader = True
+
     def __init__(self) -> None:
         self.current = Status()
         self.read_requests: list[Callable[[Any], None]] = []
