@@ -1,7 +1,8 @@
-"""Keeps a model handle's prepared connections (links) to one server, and to its witness, open for its lookups.
+"""Keeps prepared connections (links) to one server, and to its witness, open for the lookups in one model.
 
 The pool lends its links to one lookup at a time, and opens more whenever all are busy, up to LINKS_MAX. Further lookups
-wait in the order of their arrival, so that the threads and tasks of one handle cannot overload the server.
+wait in the order of their arrival, so that threads and tasks cannot overload the server. A client's handles without a
+rank share their pools, so a thousand of them need no more connections than a few.
 
 A lookup that gives up leaves its links open. The pool reads the late responses and then reuses the links, so timeouts
 do not add new connections to the load of a slow server.
@@ -15,8 +16,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Hashable
 from typing import Any
+from weakref import WeakValueDictionary
 
 from paramserver.wire.prepared import encode_probe, probed_bytes
 from paramserver.worker.concurrency.event_loop import LoopThread
@@ -39,6 +41,8 @@ class LinkPool:
         self._thread = thread
         self._servers = servers
         self._open_link = open_link
+        self.unavailable = ""
+        """The server that provided no link at the last attempt, if there was one."""
         self.waits_for = servers.reader
         """The server that a lookup is probably waiting for, if it gets no links."""
         self._idle: list[Links] = []
@@ -48,6 +52,9 @@ class LinkPool:
         self._tasks: set[asyncio.Task[None]] = set()
         self._waiting: deque[asyncio.Future[Links | None]] = deque()
         self._reopen_at_s = 0.0
+        self._served = 0
+        """The number of waiting lookups that have received links."""
+        self.users = 0
 
     def take_idle(self) -> Links | None:
         """Return idle links that work on any thread, unless other lookups are waiting. Pass them to `give_back`."""
@@ -66,7 +73,7 @@ class LinkPool:
     async def take(self, patience_s: float) -> Links | None:
         """Wait for links, and pass them to `give_back` later. Return None if a server provides none.
 
-        Raises `Silent` after `patience_s`.
+        Raises `Silent` if no lookup has received links for `patience_s`.
         """
         if not self._waiting and (links := self._pop()) is not None:
             return links
@@ -74,14 +81,17 @@ class LinkPool:
         self._waiting.append(turn)
         self._serve()
         try:
-            async with asyncio.timeout(patience_s):
-                return await turn
-        except (TimeoutError, asyncio.CancelledError) as error:
-            if not turn.cancelled() and (links := turn.result()) is not None:
+            served = None
+            while served != self._served:  # A long queue that moves is no sign of a silent server.
+                served = self._served
+                await asyncio.wait([turn], timeout=patience_s)
+                if turn.done():
+                    return turn.result()
+            raise Silent
+        except (Silent, asyncio.CancelledError):
+            if not turn.cancel() and (links := turn.result()) is not None:
                 self.give_back(links)
             self._serve()
-            if isinstance(error, TimeoutError):
-                raise Silent from None
             raise
 
     def give_back(self, links: Links) -> None:
@@ -92,6 +102,12 @@ class LinkPool:
         self._idle.append(links)
         if self._waiting or self._closed:
             self._thread.call_soon(self._serve)
+
+    def release(self) -> None:
+        """Give up a result of `shared_pool`. The last user closes the pool."""
+        self.users -= 1
+        if not self.users:
+            self.close()
 
     def close(self) -> None:
         """Close all links now, or when their lookup ends."""
@@ -107,6 +123,7 @@ class LinkPool:
         while self._waiting and (self._waiting[0].done() or (links := self._pop()) is not None):
             if not (turn := self._waiting.popleft()).done():
                 turn.set_result(links)
+                self._served += 1
         if not self._waiting:
             return
         may_open = self._count < LINKS_MAX and asyncio.get_running_loop().time() >= self._reopen_at_s
@@ -129,6 +146,7 @@ class LinkPool:
     async def _open(self) -> None:
         try:
             links = await self._new_links()
+            self.unavailable = self.waits_for if links is None else ""
         finally:
             self._opening, self.waits_for = False, self._servers.reader
         if links is None:
@@ -171,3 +189,15 @@ class LinkPool:
         while (links := self._pop()) is not None:
             self._count -= 1
             links.close()
+
+
+_shared: WeakValueDictionary[Hashable, LinkPool] = WeakValueDictionary()
+
+
+def shared_pool(key: Hashable, create: Callable[[], LinkPool]) -> LinkPool:
+    """Return the pool that has this key, or else a new one. The caller must call its `release`."""
+    pool = _shared.get(key)
+    if pool is None or not pool.users:
+        pool = _shared[key] = create()
+    pool.users += 1
+    return pool

@@ -18,11 +18,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import weakref
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from enum import IntEnum
 from functools import cached_property, partial
 from time import monotonic
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from paramserver.numerics.tables.keys import Hashes
 from paramserver.numerics.types import Flat
@@ -36,11 +37,11 @@ from paramserver.worker.pull.replicas import PullPolicy
 from paramserver.worker.tables.division import Division
 from paramserver.worker.tables.flight import Flight, NoLinks
 from paramserver.worker.tables.legs import Declined, Keys, Leg
-from paramserver.worker.tables.link_pool import LinkPool
+from paramserver.worker.tables.link_pool import LinkPool, shared_pool
 from paramserver.worker.tables.lookup import LANE_BYTES, LookupResult, RowReader
 from paramserver.worker.tables.plans import Part, Servers, readers_of, with_witnesses
 from paramserver.worker.transport.network import PreparesLookups
-from paramserver.worker.transport.prepared_links import Link, Silent
+from paramserver.worker.transport.prepared_links import Silent
 from paramserver.worker.transport.retry import time_left_s
 
 SILENCE_S, SILENCE_MOST_S = 0.5, 4.0
@@ -105,7 +106,7 @@ class PreparedRowReader(RowReader):
             if self._sweep is not None:
                 self._sweep.cancel()
             for pool in self._pools.values():
-                pool.close()
+                pool.release()
 
     # --- on the caller's thread
 
@@ -246,7 +247,10 @@ class PreparedRowReader(RowReader):
     def _avoid(self, leg: Leg, address: str, error: type[BaseException]) -> None:
         """Make the next lookup choose its servers again, and prefer others to the one that caused the error."""
         if error is NoLinks:
-            return  # `_open_link` has recorded a server without links. Otherwise, only this lookup was too large.
+            if leg.pool.unavailable:  # Otherwise, only this lookup was too large for its links.
+                self._no_link_until_s[leg.pool.unavailable] = self._replicas.now_s() + REOPEN_S
+                self._plans.clear()
+            return
         self._plans.clear()
         if error in (Silent, asyncio.CancelledError):
             part = leg.servers.parts[0]
@@ -349,28 +353,23 @@ class PreparedRowReader(RowReader):
     def _pool(self, servers: Servers) -> LinkPool:
         if servers not in self._pools:
             assert self._thread is not None
-            self._pools[servers] = LinkPool(self._thread, servers, self._open_link)
+            model = self._model()
+            wanted = pb.PreparedModel(
+                cluster=self._cluster.identity,
+                model=model.model,
+                generation=model.generation,
+                placement_epoch=model.placement_epoch,
+                groups=[shard.group for shard in model.shards[: model.parts]],
+                blocks=self._layout.blocks,
+            )
+            # A worker's lookup can wait for a step of the other ranks, so it must not hold links that they need.
+            key = weakref.ref(self if self._eager else self._thread), wanted.SerializeToString(), servers
+            open_link = partial(cast(PreparesLookups, self._network).prepare_lookups, model=wanted)
+            self._pools[servers] = shared_pool(key, partial(LinkPool, self._thread, servers, open_link))
         return self._pools[servers]
 
     def _close_unused_pools(self) -> None:
         self._sweep = None
         used = {leg.servers for plan in list(self._plans.values()) for leg in plan.legs}
         for servers in self._pools.keys() - used:
-            self._pools.pop(servers).close()
-
-    async def _open_link(self, address: str) -> Link | None:
-        assert isinstance(self._network, PreparesLookups)
-        model = self._model()
-        wanted = pb.PreparedModel(
-            cluster=self._cluster.identity,
-            model=model.model,
-            generation=model.generation,
-            placement_epoch=model.placement_epoch,
-            groups=[shard.group for shard in model.shards[: model.parts]],
-            blocks=self._layout.blocks,
-        )
-        link: Link | None = await self._network.prepare_lookups(address, wanted)
-        if link is None:
-            self._no_link_until_s[address] = self._replicas.now_s() + REOPEN_S
-            self._plans.clear()
-        return link
+            self._pools.pop(servers).release()

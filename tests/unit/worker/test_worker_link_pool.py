@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from paramserver.worker.tables.link_pool import LATE_S, LINKS_MAX, LinkPool
+from paramserver.worker.tables.link_pool import LATE_S, LINKS_MAX, LinkPool, shared_pool
 from paramserver.worker.tables.plans import Servers
 from paramserver.worker.transport.prepared_links import Silent
 from tests.unit import skipping
@@ -70,6 +70,35 @@ def test_many_lookups_share_a_limited_number_of_links_in_order():
         server.pool.close()
         await asyncio.sleep(1)
         assert server.closed == server.opened
+
+    skipping.run(main())
+
+
+def test_a_queue_that_moves_is_not_taken_for_a_silent_server():
+    async def main():
+        server = Server()
+
+        async def look_up():
+            links = await server.take()
+            await asyncio.sleep(PATIENCE_S / 2)
+            server.pool.give_back(links)
+
+        await asyncio.gather(*(look_up() for _ in range(10 * LINKS_MAX)))
+        assert server.opened == LINKS_MAX
+
+    skipping.run(main())
+
+
+def test_a_shared_pool_is_closed_by_its_last_user():
+    async def main():
+        server, key = Server(), object()
+        first, second = (shared_pool(key, lambda: server.pool), shared_pool(key, lambda: None))
+        first.give_back(await first.take(PATIENCE_S))
+        first.release()
+        assert (second is first, server.closed) == (True, 0)
+        second.release()
+        assert server.closed == 1
+        assert shared_pool(key, lambda: Server().pool) is not first
 
     skipping.run(main())
 
