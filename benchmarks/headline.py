@@ -18,9 +18,19 @@ RESULTS = ("clients", "push_pull-figures", "faults_ours")
 WORKERS, KEYS = 16, 100
 
 
-def _rate(turns: Sequence[dict[str, float]]) -> str:
+def _rate(turns: Sequence[dict[str, float]], operation: str = "update") -> str:
     per_s, worst_ms = median(turn["per_s"] for turn in turns), max(turn["worst_ms"] for turn in turns)
-    return f"{per_s:,.0f} per second (median of {len(turns)} turns; slowest update: {worst_ms:,.0f} ms)"
+    return f"{per_s:,.0f} per second (median of {len(turns)} turns; slowest {operation}: {worst_ms:,.0f} ms)"
+
+
+def _lookups() -> Row:
+    systems = stored("clients")["points"][f"lookup:{WORKERS}:{KEYS}"]
+    return (
+        f"[Lookups](docs/benchmarks/clients.md): {WORKERS} readers look up {KEYS} rows each",
+        _rate(systems["ours"], "lookup"),
+        f"Redis: {_rate(systems['redis'], 'lookup')}",
+        "paramserver confirms each lookup with 2 of 3 replicas. Redis reads its primary. Both clients are Python.",
+    )
 
 
 def _small_clients() -> Row:
@@ -73,7 +83,7 @@ def _release(version: str) -> list[int]:
 
 def headline() -> str:
     """Return the table, followed by the releases that were measured."""
-    rows = [row() for row in (_small_clients, _throughput, _failover)]
+    rows = [row() for row in (_lookups, _small_clients, _throughput, _failover)]
     releases = sorted({stored(name)["versions"]["paramserver"] for name in RESULTS}, key=_release)
     table = grid(("Workload", "paramserver", "Peer", "Settings"), rows)
     return "\n".join([*table, "", f"Measured on paramserver {' and '.join(releases)}."])

@@ -63,6 +63,8 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "plan-cpu": lambda: server_cpu.predictions(stored("server_cpu")),
     "clients": lambda: clients.table(stored("clients")),
     "clients-ratios": lambda: clients.ratios(stored("clients")),
+    "clients-tls": lambda: clients.summary(stored("clients_tls")),
+    "clients-links": lambda: clients.summary(stored("clients_links")),
     "clients-range": lambda: clients.rates(stored("clients_range")),
     "clients-servers": lambda: clients.table(stored("clients_servers")),
     "clients-overload": lambda: clients.table(stored("clients_overload")),

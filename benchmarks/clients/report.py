@@ -40,7 +40,7 @@ DETAILS = {
     "block": "synchronous",
     "blocks": "synchronous",
 }
-SERVER_CORES = 1.4
+SERVER_CORES = 1.1
 """The servers' usual share of the benchmark's two cores. The clients use the rest."""
 
 
