@@ -4,7 +4,7 @@
     python -m tools.tables check        exit with 1 if a block is out of date
 
 Each block appears on exactly one page, between `<!-- NAME: begin -->` and `<!-- NAME: end -->`. Other pages link to it.
-Benchmark tables come from stored JSON results, and the table of known bugs comes from the mutation catalog.
+Benchmark tables come from stored JSON results.
 """
 
 from __future__ import annotations
@@ -29,7 +29,6 @@ from benchmarks.run import report as run
 from benchmarks.tables import dlrm, size
 from benchmarks.unattended import report as unattended
 from paramserver.cli.entry import COMMANDS
-from tests.mutations import catalogue
 from tools import options_table
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -83,7 +82,6 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "codecs": lambda: report.codecs(stored("codecs")),
     "export": lambda: export.table(stored("export")),
     "gallery": lambda: gallery.page(stored("gallery")),
-    "mutations": catalogue.table,
     "command-list": command_list,
     "options": options_table.table,
     "decisions": decisions,
@@ -91,7 +89,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
 
 
 def pages() -> list[Path]:
-    return [ROOT / "README.md", ROOT / "tests/README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+    return [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
 
 def written(text: str) -> str:

@@ -1,4 +1,4 @@
-"""Tests that docs/faults.md and the chaos table in tests/README.md match the implemented fault kinds."""
+"""Tests that docs/faults.md and the chaos table in tests/matrix.md match the implemented fault kinds."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from paramserver.lab.chaos.plan_file import parse
 from paramserver.lab.chaos.suites import SUITES
 
 DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "faults.md"
-INDEX = Path(__file__).resolve().parents[1] / "README.md"
+INDEX = Path(__file__).resolve().parents[1] / "matrix.md"
 ON_REAL_PROCESSES = {1, 2, 3, 7, *range(10, 14), *range(15, 20), *range(21, 24), 26, 27, 28, 29, 31, 32}
 """The numbered faults that need a chaos kind, or a reason why they have none."""
 

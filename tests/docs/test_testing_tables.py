@@ -1,6 +1,6 @@
 """Tests that the documentation cites only existing tests.
 
-tests/README.md must also cover every fault, invalid input and Raft rule, and each guarantee must name its test.
+tests/matrix.md must also cover every fault and invalid input, and each guarantee must name its test.
 """
 
 import ast
@@ -14,7 +14,7 @@ import pytest
 from tests.mutations import catalogue
 
 TESTS = Path(__file__).resolve().parents[1]
-DOCUMENT = TESTS / "README.md"
+DOCUMENT = TESTS / "matrix.md"
 MANUAL = TESTS.parent / "docs"
 
 FAULT_ROWS = {*range(1, 16), *range(17, 28), 29, 31, 33, 34, 35}
@@ -76,23 +76,6 @@ def test_every_row_has_tests(title: str, rows: set[int]) -> None:
     cells_by_number = dict(numbered(title))
     assert set(cells_by_number) == rows
     assert [number for number, cells in cells_by_number.items() if not _NAMED.search(cells[-1])] == []
-
-
-def test_raft_table_lists_exactly_the_paper_tests() -> None:
-    """The table of Raft's rules lists every test in tests/paper under the correct file, and no other test."""
-    named = {
-        (file, test)
-        for _, cell, rules in table("Raft's rules")
-        for file in re.findall(r"`(test_\w+\.py)`", cell)
-        for test in re.findall(r"`(test_\w+)`", rules)
-    }
-    kept = {
-        (path.name, test)
-        for path in sorted((TESTS / "paper").glob("test_*.py"))
-        for test in names_in(path)
-        if test.startswith("test_")
-    }
-    assert named == kept
 
 
 def test_every_test_that_a_mutation_names_exists() -> None:

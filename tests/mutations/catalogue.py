@@ -38,16 +38,6 @@ def load_all() -> list[Mutation]:
     return [find(name) for name in names()]
 
 
-def table() -> str:
-    """Return the table of known bugs for tests/README.md, with one test that catches each bug."""
-    lines = ["| known bug | mutation | caught by |", "|---|---|---|"]
-    for mutation in sorted(load_all(), key=lambda mutation: (mutation.hazard_number, mutation.name)):
-        file, _, test = mutation.caught_by[0].rpartition("/")[2].partition("::")
-        more = f" and {len(mutation.caught_by) - 1} more" if len(mutation.caught_by) > 1 else ""
-        lines.append(f"| {mutation.hazard.partition(': ')[2]} | `{mutation.name}` | `{file}::{test}`{more} |")
-    return "\n".join(lines)
-
-
 def find(name: str) -> Mutation:
     if not (FOLDER / f"mutation_{name}.py").exists():
         raise KeyError(f"no mutation {name!r}; there are: {', '.join(names())}")

@@ -50,7 +50,7 @@ class Kind:
     """A kind of fault.
 
     Attributes:
-        rows: The rows of the fault table in tests/README.md that this kind covers.
+        rows: The rows of the fault table in tests/matrix.md that this kind covers.
         ranges: The lowest and highest value of each random parameter.
         follower: Whether the target is a node that leads no group, so that steps should not slow down.
         recovers_s: The time limit for the cluster to become healthy after the fault is removed.
