@@ -172,12 +172,15 @@ def test_a_save_continues_on_another_replica_when_its_server_dies(clusters, clie
 @pytest.mark.parametrize("mode", [paramserver.bsp(), paramserver.asp()], ids=["bsp", "asp"])
 @pytest.mark.rotating(1)
 def test_small_tables_are_spread_over_the_groups_and_survive_a_backup(clusters, clients, tmp_path, mode):
-    """Six small tables start in different groups. Their rows are unchanged after a load and after a restore."""
+    """Six small tables start in different groups. Their rows are unchanged after a load and after a restore.
+
+    The dense blocks keep the asynchronous model from staying in one group.
+    """
     tables = {
         f"t{at}": paramserver.table(2, paramserver.adagrad(0.1), max_rows=500, buckets=1 + at % 2) for at in range(6)
     }
     source, target = clients
-    with create(source, "spread", {}, tables, mode=mode, ranks=1) as model:
+    with create(source, "spread", DENSE, tables, mode=mode, ranks=1) as model:
         trained = train(model, 3)
         assert {table.shift for table in model.spec.tables} == {0, 1, 2}
     saved = source.save("spread", tmp_path / "saved.npz")
@@ -187,5 +190,5 @@ def test_small_tables_are_spread_over_the_groups_and_survive_a_backup(clusters, 
     assert restored.returncode == 0, restored.stderr
     source.load(saved.path)
     for client in (source, target):
-        with create(client, "spread", {}, tables, mode=mode, ranks=1) as model:
+        with create(client, "spread", DENSE, tables, mode=mode, ranks=1) as model:
             assert train(model, 3)[1] == trained[1]
