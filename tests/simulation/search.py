@@ -4,6 +4,7 @@ import hashlib
 
 from paramserver.lab.simulation import campaign
 from tests import sampling
+from tests.simulation import parent
 
 SEEDS_PER_KIND = {
     campaign.LEDGER: 12,
@@ -44,16 +45,21 @@ def protocol_of(seed):
     return "paxos" if seed % 2 else "raft"
 
 
+def replay_words(kind, seed):
+    return ["sim", "replay", str(seed), "--kind", kind, "--protocol", protocol_of(seed)]
+
+
 def command(kind, seed):
-    return f"paramserver sim replay {seed} --kind {kind} --protocol {protocol_of(seed)} --shrink"
+    return " ".join(["paramserver", *replay_words(kind, seed), "--shrink"])
 
 
 def explain_failure(kind, seed):
-    """Run a seed. If it fails, return its command and its shrunk case, and otherwise an empty string."""
+    """Run a seed. If it fails, return its shrunk case, its result on the parent commit and its command."""
     settings = {"kind": kind, "protocol": protocol_of(seed)}
     print(command(kind, seed))  # pytest also shows this after a crash or a timeout.
     report = campaign.run_one(seed, **settings)
     if report.ok:
         return ""
     shrunk = campaign.shrink_one(seed, report, **settings)
-    return f"{shrunk.report.text()}\n\n{shrunk.case.describe()}\n\nTo repeat it, run: {command(kind, seed)}"
+    parts = [shrunk.report.text(), shrunk.case.describe(), parent.verdict(replay_words(kind, seed))]
+    return "\n\n".join([*parts, f"To repeat it, run: {command(kind, seed)}"])

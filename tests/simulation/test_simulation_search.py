@@ -1,4 +1,4 @@
-"""Each commit runs seeds of every kind that no earlier commit has run. A failure may be older than the commit."""
+"""Each commit runs seeds of every kind that no earlier commit has run. A failure is replayed on the parent."""
 
 import json
 import shlex
@@ -7,8 +7,9 @@ import pytest
 
 from paramserver.cli import main
 from paramserver.lab.simulation import campaign
+from tests.lint import repositories
 from tests.mutations import catalogue
-from tests.simulation import search
+from tests.simulation import parent, search
 
 TREE = search.committed_tree()
 NEW_SEEDS = [(kind, seed) for kind in search.SEEDS_PER_KIND for seed in search.new_seeds(kind, TREE)]
@@ -35,6 +36,7 @@ def test_a_failure_shows_the_shrunk_case_and_a_command_that_repeats_it(monkeypat
     catalogue.find("init_awaits_no_leader").install(monkeypatch)
     explanation = next(filter(None, (search.explain_failure(campaign.STORIES, seed) for seed in range(20))))
     assert "cluster init succeeded" in explanation
+    assert "the parent commit" in explanation
     words = shlex.split(explanation.rpartition("run: paramserver ")[2])
 
     def replayed_trace(words):
@@ -43,3 +45,22 @@ def test_a_failure_shows_the_shrunk_case_and_a_command_that_repeats_it(monkeypat
 
     assert replayed_trace(words) in explanation
     assert replayed_trace([word for word in words if word != "--shrink"]) not in explanation
+
+
+def test_the_verdict_is_that_of_the_commit_before_the_latest_change(tmp_path):
+    """The package is a mock of `sim replay`, whose seeds pass or fail depending on the commit."""
+    main = "paramserver/__main__.py"
+    package = dict.fromkeys((f"{name}/__init__.py" for name in parent.PACKAGES), "")
+    fails = f"print({json.dumps({'failure': 'two leaders'})!r}); raise SystemExit(1)"
+
+    def verdict():
+        return parent.verdict(search.replay_words(campaign.LEDGER, 1), tmp_path)
+
+    repositories.commit(tmp_path, {**package, main: "raise SystemExit('unknown kind')"})
+    assert "Git does not have that commit" in verdict()
+    repositories.commit(tmp_path, {main: ""})
+    assert "cannot run the seed: unknown kind" in verdict()
+    repositories.commit(tmp_path, {main: fails})
+    assert "this change causes the failure" in verdict()
+    repositories.write(tmp_path, {main: "# An uncommitted change."})
+    assert "older than this change: two leaders" in verdict()
