@@ -83,7 +83,7 @@ format: install ## Format the code, and apply ruff's automatic fixes
 	$(BIN)/ruff check --fix-only .
 	$(BIN)/ruff format .
 
-check: install install-node $(call env,protoc) ## Run lint, and the tests and mutations of the changed files; see ARGS=--help
+check: install install-node $(call env,protoc) ## Run lint, the tests of lists, and the tests and mutations of the changed files; see ARGS=--help
 	@$(BIN)/python -m tools.check $(ARGS)
 
 test: install ## Run lint, the quick tests, and the README's cluster, client and fault benchmark
@@ -199,6 +199,12 @@ test-wheels: ## Run each Python's wheel on the other Pythons, as in PYTHONS="pyt
 
 docs: $(call env,docs) ## Build the manual into site/
 	@tools/docs.sh $(ARGS)
+
+generate: protos ## Regenerate the stubs, the list of public names, the manual's tables and the Kubernetes manifests
+	$(BIN)/python -m tools.api write
+	$(BIN)/python -m tools.tables write
+	@# Only a changed chart needs Helm.
+	$(BIN)/python -m tools.chart check 2>/dev/null || $(BIN)/python -m tools.chart write
 
 protos: install $(call env,protoc) ## Regenerate the stubs from proto/
 	.venv-protoc/bin/python tools/protos.py write

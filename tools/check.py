@@ -1,5 +1,7 @@
 """Run lint, and the tests and mutations that belong to the changed files. `make check` runs this.
 
+The tests of lists and generated files, which tests/lists.txt names, always run. `make generate` updates such files.
+
 A file uses another if it imports or names it. A test file also uses whatever its helpers use.
 
   A test file                  runs itself.
@@ -7,7 +9,6 @@ A file uses another if it imports or names it. A test file also uses whatever it
   A file of the product        also runs the unit or adapter tests that are named after it or its directory.
   A conftest.py                runs the test files in and below its directory.
   Data that no file names      counts as used by the Python files in its directory.
-  A page or a deleted file     also runs tests/docs.
   A mutation                   runs if it has changed, or if it uses a changed file.
 
 Without --all, each changed file runs at most six test files: those whose paths share the most words with its own.
@@ -30,6 +31,7 @@ from tools import changes
 from tools.related import MUTATION, Uses, shared_words
 
 FILES_MAX = 6
+LISTS = "tests/lists.txt"
 ADAPTERS = "tests/adapters/"
 OTHER_ENVIRONMENT = re.compile(r"tests/adapters/|tests/unit/worker/device/")
 MANUAL_TARGETS = ("test-deploy", "test-engines", "test-llm", "test-versions")
@@ -81,13 +83,12 @@ def select(root: Path, changed: Sequence[str], *, everything: bool) -> Plan:
         manual = sorted({f"make {target_of(test)}" for test in related - runnable})
         tests = sorted(runnable) if everything else closest(path, runnable)
         omitted = len(runnable) - len(tests)
-        if path.endswith(".md") or not (root / path).exists():
-            tests.append("tests/docs")
         lines = [*tests, *sorted(mutations), *(f"not run: {command}" for command in manual)]
         if omitted:
             lines.append(f"not run: {omitted} more test files, which --all selects")
-        print("\n    ".join([f"  {path}", *(lines or ["nothing"])]))
-        if not tests and not mutations:
+        print("\n    ".join([f"  {path}", *(lines or ["only the lists"])]))
+        # The tests of lists cover the pages, and whatever cites a deleted file.
+        if not tests and not mutations and not path.endswith(".md") and (root / path).exists():
             plan.unchecked.append(f"{path}: {'run ' + ' and '.join(manual) if manual else 'no test uses it'}")
         plan.tests.update(tests)
         plan.mutations |= mutations
@@ -102,10 +103,11 @@ def commands(root: Path, plan: Plan) -> dict[str, list[str]]:
         by_target[target_of(test)].append(test)
         if test.startswith("tests/unit/worker/device/"):
             by_target["test-gpu"].append(test)
-    steps = {"lint": [*make, "lint"]}
+    pytest = [sys.executable, "-m", "pytest", "-m", "not long"]
+    steps = {"lint": [*make, "lint"], "lists": [*pytest, "--quiet", *(root / LISTS).read_text().split()]}
     if core := by_target.pop("", None):
         workers = ["-n", "2", "--dist", "loadfile"] if len(core) > 1 else []
-        steps["tests"] = [sys.executable, "-m", "pytest", *workers, "-m", "not long", *core]
+        steps["tests"] = [*pytest, *workers, *core]
     for target, tests in by_target.items():
         steps[target] = [*make, target, f"ARGS={shlex.join(tests)}"]
     if names := sorted(path.removeprefix(MUTATION).removesuffix(".py") for path in plan.mutations):

@@ -18,10 +18,10 @@ ARRAYS = {"pull", "pull_later", "push", "push_pull", "buffer", "accumulate", "wa
 
 
 def test_public_api_matches_the_lock_file() -> None:
-    """A changed name or signature fails until `python -m tools.api write` records it for review."""
+    """A changed name or signature fails until `make generate` records it for review."""
     there, here = api.LOCK.read_text().splitlines(), api.lock().splitlines()
     changed = "\n".join(difflib.unified_diff(there, here, api.LOCK.name, "the code", lineterm="", n=1))
-    assert not changed, f"if this change is intended, run python -m tools.api write:\n{changed}"
+    assert not changed, f"if this change is intended, run make generate:\n{changed}"
 
 
 def test_every_public_name_has_a_docstring() -> None:

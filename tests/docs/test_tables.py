@@ -14,7 +14,7 @@ PAGES = [path for path in tables.pages() if tables.BLOCK.search(path.read_text()
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_generated_blocks_match_their_sources(page: Path) -> None:
-    assert tables.written(page.read_text()) == page.read_text(), "python -m tools.tables write"
+    assert tables.written(page.read_text()) == page.read_text(), "run make generate"
 
 
 def test_each_generated_block_appears_once() -> None:

@@ -1,5 +1,7 @@
 """`make check` selects and runs the tests and mutations of the changed files, in a small repository."""
 
+from pathlib import Path
+
 import pytest
 
 from tests.lint.repositories import commit, enter, git, write
@@ -10,6 +12,8 @@ FILES = {
     "Makefile": "lint:\n\t@test ! -e ignored\ntest-jax:\n\t@echo jax got $(ARGS)\n",
     "pytest.ini": "[pytest]\npythonpath = .\nmarkers = long\n",
     "guide.md": "",
+    "tests/lists.txt": "tests/docs\n",
+    "tests/docs/test_list.py": "import os\ndef test_it():\n    assert 'unlisted.py' not in os.listdir('worker')\n",
     "worker/inner.py": "",
     "worker/outer.py": "from paramserver.worker import (\n    inner,\n)\n",
     "worker/lever.py": "",
@@ -50,8 +54,8 @@ def test_each_kind_of_file_selects_its_tests_and_mutations(root):
         "tools/script.sh": {B},
         "tests/cases/conftest.py": {C},
         "tests/cases/data.txt": {C},
-        "guide.md": {"tests/docs"},
-        "tests/unit/test_deleted.py": {"tests/docs"},
+        "guide.md": set(),
+        "tests/unit/test_deleted.py": set(),
         A: {A, BUG},
         BUG: {BUG},
     }
@@ -62,7 +66,7 @@ def test_each_kind_of_file_selects_its_tests_and_mutations(root):
 
 def test_the_users_of_a_deleted_module_run(root):
     git(root, "mv", "worker/outer.py", "worker/renamed.py")
-    assert check.select(root, changes.changed(root, "HEAD"), everything=False).tests == {A, B, "tests/docs"}
+    assert check.select(root, changes.changed(root, "HEAD"), everything=False).tests == {A, B}
 
 
 def test_a_widely_used_file_runs_its_closest_tests_and_reports_the_others(root, capsys):
@@ -94,11 +98,25 @@ def test_files_without_tests_are_reported_in_the_summary(root, capfd):
     assert "NOT CHECKED      worker/remote.py: run make test-llm" in summary
 
 
+def test_the_lists_are_checked_for_a_file_that_no_test_uses(root, capfd):
+    write(root, {"worker/unlisted.py": ""})
+    assert check.main([]) == 1
+    assert "lists            FAILED" in capfd.readouterr().out
+
+
+def test_each_listed_test_exists():
+    project = Path(check.__file__).parents[1]
+    for test in (project / check.LISTS).read_text().split():
+        path, _, name = test.partition("::")
+        assert (project / path).exists()
+        assert not name or f"def {name}(" in (project / path).read_text()
+
+
 def test_a_failed_step_fails_the_check_but_stops_no_other(root, capfd):
     write(root, {"ignored": "", "tools/sum.py": "VALUE = 2\n", "worker/adapters/bridge.py": "#"})
     assert check.main([]) == 1
     output, _, summary = capfd.readouterr().out.partition("=== Summary")
-    assert summary.split() == ["lint", "FAILED", "tests", "FAILED", "test-jax", "passed"]
+    assert summary.split() == ["lint", "FAILED", "lists", "passed", "tests", "FAILED", "test-jax", "passed"]
     assert "1 failed" in output
     assert f"jax got {JAX}" in output
 

@@ -43,7 +43,7 @@ def test_one_service_builds_the_image_and_none_pulls_it() -> None:
 
 
 def test_rendered_manifests_match_the_helm_chart() -> None:
-    assert chart.is_current(), "python -m tools.chart write"
+    assert chart.is_current(), "run make generate"
 
 
 @pytest.mark.parametrize(
