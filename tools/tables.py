@@ -28,7 +28,7 @@ from benchmarks.push_pull import report as push_pull
 from benchmarks.run import report as run
 from benchmarks.tables import dlrm, size
 from benchmarks.unattended import report as unattended
-from paramserver.cli.entry import COMMANDS
+from paramserver.cli.entry import SECTIONS
 from tools import options_table
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -36,12 +36,15 @@ BLOCK = re.compile(r"<!-- (\S+): begin -->\n(.*?)<!-- \1: end -->", re.DOTALL)
 
 
 def command_list() -> str:
-    """Return a line for each command with its summary, or with its subcommands if it has any."""
-    details: dict[str, list[str]] = {}
-    for command in COMMANDS:
-        name, _, subcommand = command.name.partition(" ")
-        details.setdefault(name, []).append(f"`{subcommand}`" if subcommand else command.help)
-    return "\n".join(f"- `{name}`: {', '.join(parts)}" for name, parts in details.items())
+    """Return the headings of `--help`. Each command has a line with its summary, or with its subcommands."""
+    paragraphs = []
+    for heading, commands in SECTIONS.items():
+        details: dict[str, list[str]] = {}
+        for command in commands:
+            name, _, subcommand = command.name.partition(" ")
+            details.setdefault(name, []).append(f"`{subcommand}`" if subcommand else command.help)
+        paragraphs += [f"**{heading}**", "\n".join(f"- `{name}`: {', '.join(some)}" for name, some in details.items())]
+    return "\n\n".join(paragraphs)
 
 
 def decisions() -> str:

@@ -13,7 +13,7 @@ import importlib
 import io
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, NoReturn, Protocol
 
 from paramserver.cli import codes, flags, output
@@ -48,88 +48,126 @@ class Command(NamedTuple):
     module: str
 
 
-COMMANDS = (
-    Command(
-        "demo",
-        "train on a local cluster, kill a server and a worker, and verify the result",
-        "paramserver.cli.lab.demo",
+SECTIONS = {
+    "Try it and train": (
+        Command(
+            "demo",
+            "train on a local cluster, kill a server and a worker, and verify the result",
+            "paramserver.cli.lab.demo",
+        ),
+        Command(
+            "launch", "run N copies of a training script and restart those that fail", "paramserver.cli.jobs.launch"
+        ),
+        Command("worker", "train a bundled network as one rank", "paramserver.cli.jobs.worker"),
+        Command(
+            "rehearse", "check that a training script resumes exactly after kills", "paramserver.cli.jobs.rehearse"
+        ),
+        Command("check-gpu", "check that PyTorch and CuPy train correctly on a GPU", "paramserver.cli.jobs.check_gpu"),
     ),
-    Command("server", "run one server of a cluster", "paramserver.cli.cluster.server"),
-    Command("worker", "train a bundled network as one rank", "paramserver.cli.jobs.worker"),
-    Command("launch", "run N copies of a training script and restart those that fail", "paramserver.cli.jobs.launch"),
-    Command("rehearse", "check that a training script resumes exactly after kills", "paramserver.cli.jobs.rehearse"),
-    Command("check-gpu", "check that PyTorch and CuPy train correctly on a GPU", "paramserver.cli.jobs.check_gpu"),
-    Command("certs create", "create a CA and certificates for mutual TLS", "paramserver.cli.cluster.certs"),
-    Command("status", "show health, models, runs, nodes and groups", "paramserver.cli.cluster.status"),
-    Command("health", "exit with 0 only if every group can commit writes", "paramserver.cli.cluster.health"),
-    Command("plan", "estimate the servers, memory and disk that a model needs", "paramserver.cli.cluster.plan"),
-    Command(
-        "rebalance", "spread replicas and leaders evenly over the nodes", "paramserver.cli.cluster.rebalance:REBALANCE"
+    "Set up a cluster": (
+        Command("plan", "estimate the servers, memory and disk that a model needs", "paramserver.cli.cluster.plan"),
+        Command("certs create", "create a CA and certificates for mutual TLS", "paramserver.cli.cluster.certs"),
+        Command("server", "run one server of a cluster", "paramserver.cli.cluster.server"),
+        Command(
+            "cluster init",
+            "found a cluster on servers that wait with --join-cluster",
+            "paramserver.cli.cluster.founding:INIT",
+        ),
+        Command("token create", "create an access token", "paramserver.cli.cluster.tokens:CREATE"),
+        Command("token list", "list the access tokens", "paramserver.cli.cluster.tokens:LIST"),
+        Command("token revoke", "revoke an access token", "paramserver.cli.cluster.tokens:REVOKE"),
     ),
-    Command("node list", "list the nodes and their states", "paramserver.cli.cluster.nodes:LIST"),
-    Command("node add", "admit a server that was started with --join", "paramserver.cli.cluster.nodes:ADD"),
-    Command("node remove", "remove a node that holds no replicas", "paramserver.cli.cluster.nodes:REMOVE"),
-    Command("node replace", "replace a failed node or its data directory", "paramserver.cli.cluster.nodes:REPLACE"),
-    Command("node drain", "move leaderships and replicas off nodes", "paramserver.cli.cluster.nodes:DRAIN"),
-    Command("group list", "list the Raft groups and pending moves", "paramserver.cli.cluster.groups:LIST"),
-    Command("group show", "show one group in detail", "paramserver.cli.cluster.groups:SHOW"),
-    Command("group transfer", "transfer a group's leadership", "paramserver.cli.cluster.groups:TRANSFER"),
-    Command("group move", "move a replica to another node", "paramserver.cli.cluster.groups:MOVE"),
-    Command("group cancel", "cancel a replica move", "paramserver.cli.cluster.groups:CANCEL"),
-    Command("token create", "create an access token", "paramserver.cli.cluster.tokens:CREATE"),
-    Command("token list", "list the access tokens", "paramserver.cli.cluster.tokens:LIST"),
-    Command("token revoke", "revoke an access token", "paramserver.cli.cluster.tokens:REVOKE"),
-    Command("chaos run", "inject faults into a local cluster and check the results", "paramserver.cli.lab.chaos:RUN"),
-    Command("chaos soak", "inject faults for a long time and check for leaks", "paramserver.cli.lab.chaos:SOAK"),
-    Command("chaos report", "render a chaos run as an HTML page", "paramserver.cli.lab.chaos_report"),
-    Command("model list", "list the models and runs", "paramserver.cli.models.models:LIST"),
-    Command("model show", "show one model in detail", "paramserver.cli.models.models:SHOW"),
-    Command("model rounds", "list the workers that contributed to each round", "paramserver.cli.models.models:ROUNDS"),
-    Command("model versions", "list the kept versions of a Run", "paramserver.cli.models.runs:VERSIONS"),
-    Command("model rollback", "return a Run to an earlier version", "paramserver.cli.models.runs:ROLLBACK"),
-    Command("model save", "save a checkpoint while the model trains", "paramserver.cli.models.models:SAVE"),
-    Command("model export", "write compressed weights for inference", "paramserver.cli.models.export:EXPORT"),
-    Command("model load", "load a checkpoint", "paramserver.cli.models.models:LOAD"),
-    Command("model grow", "raise the row limits of tables", "paramserver.cli.models.models:GROW"),
-    Command("model divide", "spread tables over new servers", "paramserver.cli.models.models:DIVIDE"),
-    Command("model delete", "delete a model, a Run or one of its versions", "paramserver.cli.models.models:DELETE"),
-    Command("table read", "print rows of an embedding table", "paramserver.cli.models.rows:READ"),
-    Command("table write", "replace rows of a table", "paramserver.cli.models.rows:WRITE"),
-    Command("table delete", "delete rows of a table", "paramserver.cli.models.rows:DELETE"),
-    Command("table save", "save a table as Parquet", "paramserver.cli.models.rows:SAVE"),
-    Command("weights list", "list published weights and their versions", "paramserver.cli.models.weights:LIST"),
-    Command("weights publish", "publish a checkpoint as the newest version", "paramserver.cli.models.weights:PUBLISH"),
-    Command("weights follow", "print each new version", "paramserver.cli.models.weights:FOLLOW"),
-    Command(
-        "weights mirror", "keep a directory updated with the newest version", "paramserver.cli.models.weights:MIRROR"
+    "Check a cluster": (
+        Command("status", "show health, models, runs, nodes and groups", "paramserver.cli.cluster.status"),
+        Command("health", "exit with 0 only if every group can commit writes", "paramserver.cli.cluster.health"),
     ),
-    Command("weights rollback", "make an earlier version the newest again", "paramserver.cli.models.weights:ROLLBACK"),
-    Command("serve", "serve predictions from the newest weights over HTTP", "paramserver.cli.models.serve"),
-    Command("backup create", "back up a cluster while it trains", "paramserver.cli.cluster.backup:CREATE"),
-    Command(
-        "backup rescue", "back up the data directories of stopped servers", "paramserver.cli.cluster.backup:RESCUE"
+    "Manage models and tables": (
+        Command("model list", "list the models and runs", "paramserver.cli.models.models:LIST"),
+        Command("model show", "show one model in detail", "paramserver.cli.models.models:SHOW"),
+        Command(
+            "model rounds", "list the workers that contributed to each round", "paramserver.cli.models.models:ROUNDS"
+        ),
+        Command("model versions", "list the kept versions of a Run", "paramserver.cli.models.runs:VERSIONS"),
+        Command("model rollback", "return a Run to an earlier version", "paramserver.cli.models.runs:ROLLBACK"),
+        Command("model save", "save a checkpoint while the model trains", "paramserver.cli.models.models:SAVE"),
+        Command("model export", "write compressed weights for inference", "paramserver.cli.models.export:EXPORT"),
+        Command("model load", "load a checkpoint", "paramserver.cli.models.models:LOAD"),
+        Command("model grow", "raise the row limits of tables", "paramserver.cli.models.models:GROW"),
+        Command("model divide", "spread tables over new servers", "paramserver.cli.models.models:DIVIDE"),
+        Command("model delete", "delete a model, a Run or one of its versions", "paramserver.cli.models.models:DELETE"),
+        Command("table read", "print rows of an embedding table", "paramserver.cli.models.rows:READ"),
+        Command("table write", "replace rows of a table", "paramserver.cli.models.rows:WRITE"),
+        Command("table delete", "delete rows of a table", "paramserver.cli.models.rows:DELETE"),
+        Command("table save", "save a table as Parquet", "paramserver.cli.models.rows:SAVE"),
     ),
-    Command("backup verify", "verify a backup and list its contents", "paramserver.cli.cluster.backup:VERIFY"),
-    Command("backup restore", "restore a backup into a new cluster", "paramserver.cli.cluster.backup:RESTORE"),
-    Command(
-        "cluster init",
-        "found a cluster on servers that wait with --join-cluster",
-        "paramserver.cli.cluster.founding:INIT",
+    "Publish and serve weights": (
+        Command("weights list", "list published weights and their versions", "paramserver.cli.models.weights:LIST"),
+        Command(
+            "weights publish", "publish a checkpoint as the newest version", "paramserver.cli.models.weights:PUBLISH"
+        ),
+        Command("weights follow", "print each new version", "paramserver.cli.models.weights:FOLLOW"),
+        Command(
+            "weights mirror",
+            "keep a directory updated with the newest version",
+            "paramserver.cli.models.weights:MIRROR",
+        ),
+        Command(
+            "weights rollback", "make an earlier version the newest again", "paramserver.cli.models.weights:ROLLBACK"
+        ),
+        Command("serve", "serve predictions from the newest weights over HTTP", "paramserver.cli.models.serve"),
     ),
-    Command("cluster open", "open a cluster that waits for its restore", "paramserver.cli.cluster.backup:OPEN"),
-    Command("lock", "run a command while holding a distributed lock", "paramserver.cli.cluster.locks:LOCK"),
-    Command("locks", "list lock holders, waiters and barriers", "paramserver.cli.cluster.locks:LIST"),
-    Command("sim run", "run the deterministic simulator on a range of seeds", "paramserver.cli.lab.sim_run"),
-    Command("sim replay", "replay one simulator seed", "paramserver.cli.lab.sim_replay"),
-    Command("wal verify", "verify a node's write-ahead log offline", "paramserver.cli.offline.wal_verify"),
-    Command("wal dump", "print the records of a node's write-ahead log", "paramserver.cli.offline.wal_dump"),
-    Command(
-        "wal accept-loss",
-        "accept a replica's data loss so that its group can resume",
-        "paramserver.cli.offline.wal_accept_loss",
+    "Back up and restore": (
+        Command("backup create", "back up a cluster while it trains", "paramserver.cli.cluster.backup:CREATE"),
+        Command(
+            "backup rescue", "back up the data directories of stopped servers", "paramserver.cli.cluster.backup:RESCUE"
+        ),
+        Command("backup verify", "verify a backup and list its contents", "paramserver.cli.cluster.backup:VERIFY"),
+        Command("backup restore", "restore a backup into a new cluster", "paramserver.cli.cluster.backup:RESTORE"),
+        Command("cluster open", "open a cluster that waits for its restore", "paramserver.cli.cluster.backup:OPEN"),
     ),
-    Command("snapshot verify", "verify a node's snapshots offline", "paramserver.cli.offline.snapshot_verify"),
-)
+    "Grow, shrink and rebalance": (
+        Command("node list", "list the nodes and their states", "paramserver.cli.cluster.nodes:LIST"),
+        Command("node add", "admit a server that was started with --join", "paramserver.cli.cluster.nodes:ADD"),
+        Command("node remove", "remove a node that holds no replicas", "paramserver.cli.cluster.nodes:REMOVE"),
+        Command("node replace", "replace a failed node or its data directory", "paramserver.cli.cluster.nodes:REPLACE"),
+        Command("node drain", "move leaderships and replicas off nodes", "paramserver.cli.cluster.nodes:DRAIN"),
+        Command(
+            "rebalance",
+            "spread replicas and leaders evenly over the nodes",
+            "paramserver.cli.cluster.rebalance:REBALANCE",
+        ),
+        Command("group list", "list the Raft groups and pending moves", "paramserver.cli.cluster.groups:LIST"),
+        Command("group show", "show one group in detail", "paramserver.cli.cluster.groups:SHOW"),
+        Command("group transfer", "transfer a group's leadership", "paramserver.cli.cluster.groups:TRANSFER"),
+        Command("group move", "move a replica to another node", "paramserver.cli.cluster.groups:MOVE"),
+        Command("group cancel", "cancel a replica move", "paramserver.cli.cluster.groups:CANCEL"),
+    ),
+    "Coordinate jobs": (
+        Command("lock", "run a command while holding a distributed lock", "paramserver.cli.cluster.locks:LOCK"),
+        Command("locks", "list lock holders, waiters and barriers", "paramserver.cli.cluster.locks:LIST"),
+    ),
+    "Test fault tolerance": (
+        Command(
+            "chaos run", "inject faults into a local cluster and check the results", "paramserver.cli.lab.chaos:RUN"
+        ),
+        Command("chaos soak", "inject faults for a long time and check for leaks", "paramserver.cli.lab.chaos:SOAK"),
+        Command("chaos report", "render a chaos run as an HTML page", "paramserver.cli.lab.chaos_report"),
+        Command("sim run", "run the deterministic simulator on a range of seeds", "paramserver.cli.lab.sim_run"),
+        Command("sim replay", "replay one simulator seed", "paramserver.cli.lab.sim_replay"),
+    ),
+    "Inspect and repair a data directory": (
+        Command("wal verify", "verify a node's write-ahead log offline", "paramserver.cli.offline.wal_verify"),
+        Command("wal dump", "print the records of a node's write-ahead log", "paramserver.cli.offline.wal_dump"),
+        Command(
+            "wal accept-loss",
+            "accept a replica's data loss so that its group can resume",
+            "paramserver.cli.offline.wal_accept_loss",
+        ),
+        Command("snapshot verify", "verify a node's snapshots offline", "paramserver.cli.offline.snapshot_verify"),
+    ),
+}
+"""The subcommands under the headings of `--help`, in the order in which a new user needs them."""
+COMMANDS = tuple(command for commands in SECTIONS.values() for command in commands)
 
 
 class Subcommand(Protocol):
@@ -250,7 +288,7 @@ def dispatch_family(name: str, commands: Sequence[Command], words: list[str]) ->
     """Run a subcommand with a two-word name, such as `paramserver node add`. `name` is the first word."""
     known = [one.name.removeprefix(f"{name} ") for one in commands]
     if words and words[0] in ("-h", "--help", "help"):
-        print(usage(commands))
+        print(usage({"commands": commands}))
         return codes.OK
     if not words or words[0] not in known:
         said = f"unknown command '{name} {escape(words[0])}'{flags.did_you_mean(words[0], known)}" if words else ""
@@ -367,16 +405,17 @@ def report(error: CommandError) -> int:
     return error.code
 
 
-def usage(commands: Sequence[Command] = COMMANDS) -> str:
-    width = max(len(command.name) for command in commands)
+def usage(sections: Mapping[str, Sequence[Command]] = SECTIONS) -> str:
+    """Return the help text that lists these commands under their headings."""
+    width = max(len(command.name) for commands in sections.values() for command in commands)
     lines = [
         "usage: paramserver COMMAND [FLAGS]",
         "",
         "A fault-tolerant parameter server, replicated with Raft or Paxos.",
-        "",
-        "commands:",
     ]
-    lines += [f"  {command.name.ljust(width)}  {command.help}" for command in commands]
+    for heading, commands in sections.items():
+        lines += ["", f"{heading}:"]
+        lines += [f"  {command.name.ljust(width)}  {command.help}" for command in commands]
     lines += [
         "",
         "Run paramserver COMMAND --help for a command's flags, or paramserver --version.",

@@ -238,7 +238,7 @@ def test_help_is_printed_on_a_terminal() -> None:
             [*PARAMSERVER, "--help"], stdout=theirs, stderr=theirs, stdin=subprocess.DEVNULL, check=False
         )
         assert result.returncode == 0
-        assert b"commands:" in os.read(ours, 4096)
+        assert b"Set up a cluster:" in os.read(ours, 4096)
     finally:
         os.close(ours)
         os.close(theirs)

@@ -191,3 +191,19 @@ def test_a_repeated_list_flag_keeps_all_its_values() -> None:
     parsed = parser.parse_args(["--keep", "a,b", "--keep", "c", "--version", "1", "--version", "2"])
     assert (parsed.keep, parsed.version) == ("a,b,c", "2")
     assert parser.parse_args(["--keep", "--keep", "c"]).keep == flags.NO_VALUE
+
+
+def test_help_lists_each_command_once_under_a_heading(capsys):
+    """`--help` begins with the demo, and a cluster is founded before it is restored."""
+    assert entry.run(["--help"]) == 0
+    paragraphs = [one.splitlines() for one in capsys.readouterr().out.split("\n\n")[2:-2]]
+    assert all(re.fullmatch(r"[A-Z].*:", heading) and lines for heading, *lines in paragraphs)
+    names = [line.split("  ")[1] for _, *lines in paragraphs for line in lines]
+    assert sorted(names) == sorted({command.name for command in entry.COMMANDS})
+    assert names[0] == "demo"
+    assert names.index("cluster init") < names.index("status") < names.index("backup restore")
+
+
+def test_help_of_a_family_lists_its_commands_from_all_headings(capsys):
+    assert entry.run(["cluster", "--help"]) == 0
+    assert re.findall(r"^  (cluster \w+)", capsys.readouterr().out, re.MULTILINE) == ["cluster init", "cluster open"]
