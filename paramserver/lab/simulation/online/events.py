@@ -52,6 +52,7 @@ class Kind(Enum):
     ADD_PARTITION = auto()
     PAUSE_DATA = auto()
     OVERFLOW_ROW = auto()
+    OVERFLOW_TENSOR = auto()
 
 
 class Level(Enum):
@@ -126,7 +127,7 @@ THEMES = (
     (Kind.CUT_OFF_SERVER, Kind.DRAIN),
     (Kind.RESTART_ALL, Kind.RESTART_ALL, Kind.LOSE_MAJORITY),
     (Kind.BACK_UP, Kind.SAVE, Kind.RESTORE, Kind.INTERRUPT_PUSH),
-    (Kind.BACK_UP, Kind.SAVE, Kind.OVERFLOW_ROW),
+    (Kind.BACK_UP, Kind.SAVE, Kind.OVERFLOW_ROW, Kind.OVERFLOW_TENSOR),
     (Kind.GROW, Kind.DIVIDE, Kind.CHANGE_L1),
     (Kind.SET_RATE, Kind.CHANGE_TABLE_RATE),
     (Kind.EDIT_ROW,),

@@ -21,11 +21,11 @@ from paramserver.admin.requests import AdminError
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.lab.simulation.online import counter
 from paramserver.lab.simulation.online.counter import NAME, ROWS_TO_DELETE, ROWS_TO_WRITE, SUMS
-from paramserver.lab.simulation.online.job import Job
+from paramserver.lab.simulation.online.job import MUTED_S, Job
 from paramserver.lab.simulation.online.ledger import Ledger, Moment
 from paramserver.lab.simulation.online.stage import Stage
 from paramserver.lab.simulation.unattended.clients import SimulatedAdmin, SimulatedClient, TracedProgress
-from paramserver.lab.simulation.unattended.programs import Program
+from paramserver.lab.simulation.unattended.programs import Program, sleep
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.errors import ParameterServerError, ProtocolError
 
@@ -34,7 +34,9 @@ FAILURES = (ParameterServerError, AdminError, BackupError)
 FACTORS = (0.0625, 0.25, 4.0)
 RANKS_MAX = 4
 KILL_SHARE = 0.4
-"""How often a command that needs an idle model kills the workers, which may leave half a push."""
+"""How often a command that needs an idle model kills the workers, one of them in the middle of a push."""
+DIVERGED, HUGE_RATE = "diverged", 3e38
+"""The name and the learning rate of a second model, whose weights are infinite after two steps."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -80,8 +82,12 @@ class Operators:
         self, what: str, state: str, work: Callable[[SimulatedClient], object], source: random.Random
     ) -> None:
         kill = source.random() < KILL_SHARE
+        if kill:
+            self._job.interrupt_push(source)
 
         def while_stopped(client: SimulatedClient) -> None:
+            if kill:
+                sleep(MUTED_S)
             with self._job.stopped(kill=kill):
                 work(client)
 
@@ -116,7 +122,7 @@ class Operators:
         manifest, report = backup_folder.read(path), TracedProgress(self._stage.world)
         done = backup.restore(client, self._admin(client), path, manifest, timeout_s=COMMAND_TIMEOUT_S, report=report)
         if done.failed:
-            raise done.failed[NAME]
+            raise next(iter(done.failed.values()))
 
     # --- copies
 
@@ -225,6 +231,17 @@ class Operators:
             self._ledger.acknowledge([key], [SUMS], self._stage.now_s)
 
         self._start(f"{'deletes' if key in ROWS_TO_DELETE else 'writes'} row {key}", "rows edited", work)
+
+    def overflow_tensor(self, _source: random.Random) -> None:
+        """Let another model diverge. Each later backup contains it."""
+        ones = {counter.DENSE: np.ones(2, np.float32)}
+
+        def work(client: SimulatedClient) -> None:
+            with client.model(DIVERGED, initial=ones, optimizer=paramserver.sgd(HUGE_RATE), rank=0) as model:
+                for _ in range(2):
+                    model.push(ones).result()
+
+        self._start("trains another model until it overflows", "tensors overflowed", work)
 
     # --- the cluster
 

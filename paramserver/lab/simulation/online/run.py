@@ -46,7 +46,7 @@ ONLINE_STATES = (
     *("models in several groups", "interrupted pushes repeated", "bad batches rejected", "reads that fail"),
     *("log tails lost", "disks wiped", "snapshots sent", "drains accepted", "rows edited", "rates set"),
     *("checkpoints saved", "backups verified", "copies restored", "tables grown", "models divided", "changes applied"),
-    *("jobs resized", "models opened without a majority"),
+    *("jobs resized", "tensors overflowed", "models opened without a majority"),
 )
 """The counters that a sweep must reach."""
 
@@ -186,6 +186,7 @@ class _Act:
             Kind.CHANGE_TABLE_RATE: operators.change_table_rate,
             Kind.SET_RATE: operators.set_rate,
             Kind.EDIT_ROW: operators.edit_row,
+            Kind.OVERFLOW_TENSOR: operators.overflow_tensor,
             Kind.BAD_EVENT: producer.add_bad_event,
             Kind.ADD_PARTITION: producer.add_partition,
             Kind.PAUSE_DATA: producer.pause,
