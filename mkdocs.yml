@@ -68,18 +68,22 @@ not_in_nav: |
 nav:
   - Start:
       - Home: README.md
+      - when-to-use.md
       - Overview and installation: repository/README.md
+      - Tutorials:
+          - Learn from a stream: tutorial-online.md
+          - Train through the servers: tutorial.md
+          - Keep DDP: tutorial-run.md
+          - guide/quickstart.md
       - concepts.md
       - guarantees.md
       - examples.md
-      - stability.md
-  - The three uses:
-      - Start servers and workers:
-          - guide/quickstart.md
+  - Train and serve:
+      - Start workers:
           - guide/launch.md
           - guide/machines.md
           - models.md
-      - Embed the client:
+      - Train:
           - guide/client.md
           - guide/gpus.md
           - guide/learning-rate.md
@@ -88,52 +92,25 @@ nav:
           - guide/asynchronous.md
           - guide/streams.md
           - guide/diloco.md
+          - guide/slow-links.md
           - guide/tables.md
-          - Learn from a stream: tutorial-online.md
-          - guide/changes.md
+          - guide/tables-pytorch.md
+      - Manage a model:
           - guide/checkpoints.md
-          - guide/locks.md
-          - guide/publish.md
-          - guide/serving.md
+          - guide/changes.md
           - guide/export.md
-      - Run a fault benchmark:
-          - faults.md
-          - benchmarks.md
-          - benchmarks/faults.md
-          - benchmarks/unattended.md
-          - benchmarks/clients.md
-          - benchmarks/push-pull.md
-          - benchmarks/server-cpu.md
-          - benchmarks/real-size.md
-          - benchmarks/deployed.md
-          - benchmarks/commit.md
-          - benchmarks/network.md
-          - benchmarks/tables.md
-  - Operate a cluster:
-      - operate/runbook.md
-      - operate/sizing.md
-      - operate/start.md
-      - operate/deploy.md
-      - operate/autoscaling.md
-      - operate/security.md
-      - operate/monitoring.md
-      - operate/nodes.md
-      - operate/backup.md
-      - operate/disks.md
-      - operate/upgrade.md
-      - operate/troubleshooting.md
-  - Integrations:
-      - Choose a mode: when-to-use.md
+          - guide/locks.md
+      - Serve:
+          - guide/serving.md
+          - guide/publish.md
+  - Frameworks:
       - guide/libraries.md
       - PyTorch through the servers:
-          - Tutorial: tutorial.md
           - Replace DDP: guide/from-ddp.md
           - DistributedOptimizer: guide/pytorch.md
           - guide/collectives.md
           - guide/optimizers.md
           - guide/frozen.md
-          - guide/slow-links.md
-          - guide/tables-pytorch.md
       - Other frameworks:
           - guide/jax.md
           - guide/keras.md
@@ -143,12 +120,38 @@ nav:
           - guide/accelerate.md
           - guide/resuming.md
       - Keep DDP with Run:
-          - Tutorial: tutorial-run.md
           - DDP or FSDP2: guide/run.md
           - guide/run-resume.md
           - Failures and preemption: guide/run-failures.md
           - guide/versions.md
-          - benchmarks/run.md
+  - Operate a cluster:
+      - operate/sizing.md
+      - operate/start.md
+      - operate/deploy.md
+      - operate/autoscaling.md
+      - operate/security.md
+      - faults.md
+      - operate/monitoring.md
+      - operate/runbook.md
+      - operate/nodes.md
+      - operate/backup.md
+      - operate/disks.md
+      - operate/upgrade.md
+      - operate/older-releases.md
+      - operate/troubleshooting.md
+  - Benchmarks:
+      - benchmarks.md
+      - benchmarks/faults.md
+      - benchmarks/unattended.md
+      - benchmarks/clients.md
+      - benchmarks/push-pull.md
+      - benchmarks/server-cpu.md
+      - benchmarks/real-size.md
+      - benchmarks/deployed.md
+      - benchmarks/commit.md
+      - benchmarks/network.md
+      - benchmarks/tables.md
+      - benchmarks/run.md
   - Reference:
       - Python API:
           - Overview: api.md
@@ -166,6 +169,7 @@ nav:
       - operate/limits.md
       - operate/kernels.md
       - glossary.md
+      - stability.md
       - repository/CHANGELOG.md
   - Internals:
       - internals/architecture.md

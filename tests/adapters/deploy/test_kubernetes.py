@@ -304,7 +304,7 @@ def test_an_upgrade_from_pod_names_during_training(node, expected):
     """The upgrade keeps the names that the old certificates cover. The manual's steps then switch to Services."""
     with Namespace(node, "dns-1") as space:
         release = upgraded_during_training(space, "0.6.0")
-        release.follow("operate/upgrade.md", "Switch to stable addresses")
+        release.follow("operate/older-releases.md", "Switch to stable addresses")
         release.await_servers()
         assert release.addresses().startswith("paramserver-1.dns-1.svc:7101,")
         release.await_training()
