@@ -164,6 +164,9 @@ class Saver:
             self.step = pin.step
             pulling = self._pull(model, pin, progress, exact=exact)
             blocks = await with_background(pulling, self.keep(model, pin))
+            if not self.weights_only:
+                # The ranks' records are requested by step. Without the pin, they may be missing instead of failing.
+                await self._renew(model, pin)
             known = await rates()
             if model.spec.tables and self.read_table is None:
                 await self._check_not_grown(model, blocks)
@@ -299,17 +302,24 @@ class Saver:
         while True:
             await asyncio.sleep(max(pin.lease_ms, SMALLEST_LEASE_MS) / RENEWALS_A_LEASE / 1000)
             try:
-                await self._catalogue.renew(model, pin=pin.pin)
-            except NotFound:
+                await self._renew(model, pin)
+            except (NotFound, FailedPrecondition):
                 raise
-            except FailedPrecondition as error:
-                raise FailedPrecondition(
-                    f"the servers no longer keep version {pin.step}: {error.cause}",
-                    "this process was paused or disconnected for longer than its lease, or the save took over 30 "
-                    "minutes; save again",
-                ) from None
             except ParameterServerError:
                 continue
+
+    async def _renew(self, model: Description, pin: PinGrant) -> None:
+        """Renew the pin. If that succeeds, the servers have kept it without interruption."""
+        try:
+            await self._catalogue.renew(model, pin=pin.pin)
+        except NotFound:
+            raise
+        except FailedPrecondition as error:
+            raise FailedPrecondition(
+                f"the servers no longer keep version {pin.step}: {error.cause}",
+                "this process was paused or disconnected for longer than its lease, or the save took over 30 "
+                "minutes; save again",
+            ) from None
 
 
 def needed_rates(rates: tuple[tuple[int, float], ...], step: int) -> tuple[tuple[int, float], ...]:

@@ -321,6 +321,8 @@ class CatalogueService:
 
     async def _renew_lease(self, request: pb.RenewLeaseRequest, context: Context) -> pb.RenewLeaseResponse:
         caller = _caller(request.session, 0, request.secret)
+        if request.pin:  # A save relies on the response, and a replaced leader may not know that the pin has ended.
+            await self._leader.confirmed()
         view = self._leader.renew(
             caller, request.model, request.rank, request.lease_epoch, request.initialization_epoch, request.pin
         )

@@ -1,11 +1,15 @@
 """Plain `position=` counts each event once, in any loop and after any other holder of the rank (S27 positions)."""
 
+import asyncio
 from contextlib import contextmanager
 
 import pytest
 
 import paramserver
 from paramserver import errors
+from paramserver.lab.simulation.unattended.programs import sleep
+from paramserver.worker.checkpoint.save import Saver
+from paramserver.worker.cluster.rank_values import RankValueCalls
 from tests.process.online_helpers import MODES, counter, events
 
 ALL_MODES = MODES | {"elastic": paramserver.bsp(elastic=True)}
@@ -78,3 +82,24 @@ def test_worker_without_a_successor_returns_to_its_rank(client):
     client.run(model._engine.lease.reclaim(model._engine.lease.lease_epoch))
     model.push(events(2), position=3).result()
     assert (model.position, set(model.pull()["w"])) == (3, {3})
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_save_that_loses_its_pin_before_reading_the_positions_fails(cluster, client, tmp_path, monkeypatch, mode):
+    """The saver has all weights, and then stalls beyond its lease. Later pushes replace the positions that it needs."""
+    model, read_records = counter(client, "late", MODES[mode]), RankValueCalls.all
+    model.push(events(1), position=1).result()
+
+    async def stalled(values, steps):
+        await asyncio.sleep(40)
+        return await read_records(values, steps)
+
+    monkeypatch.setattr(RankValueCalls, "all", stalled)
+    monkeypatch.setattr(Saver, "keep", lambda *_: asyncio.Event().wait())
+    saving = cluster.start_thread(cluster.connect().save, "late", tmp_path / "late.npz")
+    while not saving.done():
+        sleep(5)
+        model.push(events(1), position=model.position + 1).result()
+    with pytest.raises(errors.FailedPrecondition, match="no longer keep version"):
+        saving.result()
+    assert not (tmp_path / "late.npz").exists()
