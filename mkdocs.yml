@@ -127,6 +127,7 @@ nav:
   - Operate a cluster:
       - operate/sizing.md
       - operate/start.md
+      - operate/bench.md
       - operate/deploy.md
       - operate/autoscaling.md
       - operate/security.md

@@ -1,16 +1,21 @@
-"""Defines the workloads, and the model that the other systems' servers hold."""
+"""Defines the workloads, and the model that the other systems' servers hold.
+
+`paramserver bench` runs `lookup`, `rows` and `blocks` too, so the package defines their models and operations.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 
-ROWS, DIM, VALUES = 100_000, 16, 4096
+from paramserver.lab.bench.workloads import DIM, RATE, Operation, initial_rows
+from paramserver.lab.bench.workloads import ROWS as ROWS
+
+VALUES = 4096
 LARGE_ROWS = 2_000_000
 FIELDS, FIELD_ROWS = 8, 25_000
-RATE = 0.01
 BOUND_MS = 1000
 WORKLOADS = {
     "lookup": "A reader looks up rows of 16 values in a table of 100,000 rows.",
@@ -35,9 +40,6 @@ DENSE_VALUES = {"dense": VALUES, "block": 1 << 18, "blocks": 4 << 20}
 WITH_TORCH = ("deepfm", "recommender")
 OF_PEERS = ("lookup", "bounded", "rows", "overlap", "dense")
 """The workloads that the other systems run too."""
-
-Operation: TypeAlias = Callable[[np.ndarray, np.ndarray], Any]
-"""Runs one operation with these keys and this gradient. A lookup returns its rows."""
 
 
 class Point(NamedTuple):
@@ -72,11 +74,6 @@ class Point(NamedTuple):
     def only_reads(self) -> bool:
         """Whether the clients read a table that never changes."""
         return self.workload in ("lookup", "bounded", "grpc")
-
-
-def initial_rows() -> np.ndarray:
-    """Return rows that hold their own key, so that a reader can check them."""
-    return np.arange(ROWS, dtype=np.float32).repeat(DIM).reshape(ROWS, DIM)
 
 
 class Store:

@@ -9,7 +9,7 @@ The subcommands are grouped by subject: `jobs`, `cluster`, `models`, `offline` a
 - `flags` parses the command line, `paths` checks the paths on it, and `protocol` defines `--protocol`.
 - `text`, `show` and `load` format tables, training progress and traffic. `output` handles closed pipes.
 - `connecting` connects to the servers, and `changes` requests and awaits a change of the cluster.
-- `blas` limits matrix products to one thread.
+- `blas` limits matrix products to one thread, and `stop_request` defers signals until a command can clean up.
 """
 
 from __future__ import annotations

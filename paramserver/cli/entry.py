@@ -80,6 +80,7 @@ SECTIONS = {
     "Check a cluster": (
         Command("status", "show health, models, runs, nodes and groups", "paramserver.cli.cluster.status"),
         Command("health", "exit with 0 only if every group can commit writes", "paramserver.cli.cluster.health"),
+        Command("bench", "measure the lookups, updates and dense steps per second", "paramserver.cli.lab.bench"),
     ),
     "Manage models and tables": (
         Command("model list", "list the models and runs", "paramserver.cli.models.models:LIST"),

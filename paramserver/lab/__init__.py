@@ -6,6 +6,7 @@
 - `stalls` computes how long a fault stalled training.
 - `faults`, `bitflips`, `links` and `hosts` inject disk, clock and network faults.
 - `demos` and `chaos` train under faults and check the result.
+- `bench` measures a user's cluster.
 - `scripts` runs a user's script, and compares its runs.
 - `simulation` runs a cluster deterministically, without real processes.
 

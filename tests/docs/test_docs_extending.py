@@ -39,12 +39,12 @@ def test_optimizer_is_named_only_in_its_module_the_registry_and_the_exports(kind
     """A search for an optimizer's name finds only the three files that a new optimizer must change.
 
     The search excludes adapters, which translate framework optimizers; the simulator, whose seeds depend on a fixed
-    list; the fault benchmark, whose workload uses one; and tables, which have their own row optimizers.
+    list; the benchmarks, whose workloads use some; and tables, which have their own row optimizers.
     """
     command = ("git", "grep", "-liw", kind, "--", "*.py", "*.proto", ":!tests", ":!benchmarks", ":!examples")
     command += tuple(f":!{path}" for path in ("*torch*", "*transformers*", "*lightning*", "*lab/simulation/*"))
     command += (":!worker/adapters/jax/optax_chain.py", ":!paramserver/lab/gpu_check.py", ":!*chaos*")
-    command += tuple(f":!{path}" for path in ("*table*", "*/_old_pickles.py", "*/known_answers.py"))
+    command += tuple(f":!{path}" for path in ("*table*", "*/_old_pickles.py", "*/known_answers.py", "*lab/bench/*"))
     paths = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
     folder = "paramserver/numerics/optimizers"
     assert set(paths) == {"paramserver/__init__.py", f"{folder}/__init__.py", f"{folder}/{kind}.py"}

@@ -13,13 +13,14 @@ from paramserver.cli import entry
 from paramserver.lab.cluster import PARAMSERVER, ReservedPorts
 from paramserver.net.tls import ACCESS_TOKEN
 from tests.process.tls_helpers import CLIENT, environment, files, flags
-from tests.process.tokens_helpers import ZEROS, admin, cluster, folder  # noqa: F401
+from tests.process.tokens_helpers import ZEROS, admin, cluster, folder, made  # noqa: F401
 from tools import surface
 
 COMMANDS = [name for name, known in surface.commands().items() if any(flag.name == "--servers" for flag in known)]
 ARGUMENTS = {
     "worker": "--steps 1 --data {shared}/images.npz --session {own}/session",
     "launch": "-n 1 --max-restarts 0 -- {paramserver} model list",
+    "bench": "--workloads updates --clients 1 --seconds 0.1",
     "rebalance": "--dry-run",
     "node add": "4={joining} --dry-run",
     "node remove": "3",
@@ -121,6 +122,14 @@ def test_command_uses_certificates_and_token(command, cluster, folder, places, t
     output = "".join(capsys.readouterr())
     assert (code != 0) == (command in REJECTED), output
     assert REJECTED.get(command, "") in output
+
+
+def test_bench_creates_no_model_that_its_token_cannot_delete(cluster, folder, capsys):  # noqa: F811
+    worker = made(cluster, folder, "worker").access_token
+    assert run(cluster, "bench", [], {ACCESS_TOKEN: worker}) == 3
+    assert "lacks the admin role" in capsys.readouterr().err
+    with paramserver.connect(cluster.endpoints) as client:
+        assert not [one.name for one in client.models() if one.name.startswith("bench-")]
 
 
 def test_no_listed_command_has_lost_its_servers():

@@ -62,6 +62,12 @@ def tables(text: str) -> tuple[TableSpec, ...]:
     return tuple(found)
 
 
+HARDWARE = (
+    Flag("--link-gbit", "the rate of each machine's link, in Gbit/s", flags.number(0.001, 10_000), 25.0, "RATE"),
+    Flag("--disk-mb-per-s", "the write rate of each machine's disk, in MB/s", flags.number(0.1, 1e6), 125.0, "RATE"),
+    Flag("--cores", "the CPU cores of each machine [enough]", flags.number(0.1, 10_000), metavar="N"),
+)
+"""The flags that `paramserver bench` takes too."""
 FLAGS = (
     Flag("--parameters", "the number of dense parameters", count, metavar="COUNT"),
     Flag("--optimizer", "the optimizer of the dense parameters [adam]", optimizer_slots, metavar="NAME"),
@@ -69,9 +75,7 @@ FLAGS = (
          metavar="ROWSxDIM[:OPTIMIZER]", repeats=True),
     Flag("--keys", "distinct keys per table, rank and step", count, 4096, "COUNT"),
     Flag("--ranks", "the number of workers; a DDP or FSDP2 group counts as one", flags.integer(1, 1024), 1, "N"),
-    Flag("--link-gbit", "the rate of each machine's link, in Gbit/s", flags.number(0.001, 10_000), 25.0, "RATE"),
-    Flag("--disk-mb-per-s", "the write rate of each machine's disk, in MB/s", flags.number(0.1, 1e6), 125.0, "RATE"),
-    Flag("--cores", "the CPU cores of each machine [enough]", flags.number(0.1, 10_000), metavar="N"),
+    *HARDWARE,
     Flag("--servers-per-machine", "the servers that share a machine's link, disk and cores", flags.integer(1, 21), 1,
          "N"),
     Flag("--memory-gb", "the memory of each server, in GB", flags.number(0.1, 100_000), 16.0, "GB"),

@@ -1,1 +1,1 @@
-"""The commands built on `paramserver.lab`: the demo, fault injection (`chaos*`) and the simulator (`sim_*`)."""
+"""The commands built on `paramserver.lab`: the demo, `bench`, fault tests (`chaos*`) and the simulator (`sim_*`)."""
