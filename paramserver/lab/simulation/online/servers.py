@@ -29,11 +29,20 @@ class Servers:
 
     def had_one_fault_at_most(self, since_s: float) -> bool:
         """Return whether two of each group's three replicas have been sound since that time."""
+        self._note_lost_entries()
         impaired = {machine for machine, end_s in self._faults if end_s + RECOVERY_S > since_s}
         return len(impaired) <= (1 if len(self._world.nodes) >= FOUNDERS else 0)
 
     def was_sound(self, machine: Machine, since_s: float) -> bool:
+        self._note_lost_entries()
         return all(end_s + RECOVERY_S < since_s for one, end_s in self._faults if one is machine)
+
+    def _note_lost_entries(self) -> None:
+        """Prolong the fault of each server that has lost entries, and that no leader has resynchronized yet (W7)."""
+        for machine in self._world.nodes.values():
+            cores = (handle.status().core for handle in machine.handles.values())
+            if any(core is not None and core.forgetful for core in cores):
+                self._faults.append((machine, self._stage.now_s))
 
     def _victim(self, source: random.Random) -> Machine | None:
         """Choose a server without a fault. Half of the time, it is the leader of a data group."""
