@@ -7,7 +7,10 @@ from paramserver.server.shard.machine.tables.store.state import Undo
 
 NAME = "eviction_lost"
 HAZARD = "41: an expired table row is still served"
-CAUGHT_BY = ["tests/simulation/test_simulation_tables.py::test_rows_expire"]
+CAUGHT_BY = [
+    "tests/unit/server/shard/machine/rows/test_rows_store.py::test_results_are_independent_of_partitioning_and_piece_size[sgd]",
+    "tests/simulation/test_simulation_tables.py::test_rows_expire",
+]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

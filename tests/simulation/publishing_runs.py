@@ -23,6 +23,7 @@ from paramserver.worker.publish.contents import packed
 from paramserver.worker.publish.parts import PartPublishing
 from paramserver.worker.publish.publishing import Retention
 from paramserver.worker.publish.subscriber import Weights
+from paramserver.worker.transport.refusals import LeaseGone
 from tests.simulation.publishing import AGAIN_MS, NAME, TIMEOUT_S, PublishingLoad, SimulatedClient
 
 PARTS = 2
@@ -72,7 +73,7 @@ class _Part(SimulatedClient):
                 while True:
                     await self.await_turn()
                     await self._step(publishing)
-            except (RankTaken, NotFound):
+            except (RankTaken, NotFound, LeaseGone):  # A call takes an expired lease again only once.
                 self.load.cluster.counts["publishers refused"] += 1
             await publishing.close()
             await self.pause(AGAIN_MS)

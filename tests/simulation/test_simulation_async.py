@@ -3,39 +3,36 @@
 Every run checks invariants Y1 to Y5 (docs/invariants.md) with pushes that add known amounts.
 """
 
-from collections import Counter
+from functools import cache
 
 import pytest
 
+from paramserver.consensus.simulation.report import Report
 from paramserver.lab.simulation.campaign import COUNTING, run_one
+from tests.simulation.seeds import run_until
+
+pytestmark = pytest.mark.timeout(600)
 
 
-def run_until(first_seed: int, *cases: str) -> None:
-    """Run seeds until each case has occurred. The first seed usually suffices."""
-    counts: Counter[str] = Counter()
-    for seed in range(first_seed, first_seed + 12):
-        report = run_one(seed, kind=COUNTING)
-        report.raise_if_failed()
-        counts.update(report.counts)
-        if all(counts[case] for case in cases):
-            return
-    pytest.fail(f"no seed reached {[case for case in cases if not counts[case]]}")
+@cache
+def run(seed: int) -> Report:
+    return run_one(seed, kind=COUNTING)
 
 
 def test_asp_counts_every_push_once() -> None:
-    run_until(2, "pushes duplicate", "half a push completed", "snapshots written")
+    run_until(run, "pushes duplicate", "half a push completed", "snapshots written")
 
 
 def test_pushes_that_share_an_entry_count_once() -> None:
-    run_until(5, "push batches")
+    run_until(run, "push batches")
 
 
 def test_ssp_reaches_its_limit_and_never_exceeds_it() -> None:
-    run_until(1, "read at the staleness limit", "rank killed")
+    run_until(run, "read at the staleness limit", "rank killed", times=2)
 
 
 def test_asp_continues_and_is_saved_without_a_worker_that_never_returns() -> None:
-    run_until(4, "rank gone for good", "checkpoints")
+    run_until(run, "rank gone for good", "checkpoints")
 
 
 @pytest.mark.long

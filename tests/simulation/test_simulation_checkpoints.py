@@ -8,27 +8,19 @@ deleted model or an abandoned load.
 
 import pytest
 
+from tests.simulation.seeds import run_until
 from tests.simulation.system_seeds import run_keeping_seed
 
-REQUIRED_EVENTS = {
+REQUIRED_EVENTS = (
     "model loaded",
     "model deleted",
     "load given up",
     "changer killed",
     "rank killed",
     "rank: opened again",
-}
-SEEDS_MAX = 60
+)
 
 
-@pytest.mark.timeout(120)
+@pytest.mark.timeout(300)
 def test_each_generation_resumes_exactly_from_its_checkpoint() -> None:
-    """Seeds run until all required events have occurred, and every run must pass."""
-    missing = set(REQUIRED_EVENTS)
-    for seed in range(SEEDS_MAX):
-        report = run_keeping_seed(seed)
-        report.raise_if_failed()
-        missing -= {what for what, count in report.counts.items() if count}
-        if not missing:
-            break
-    assert not missing
+    run_until(run_keeping_seed, *REQUIRED_EVENTS)

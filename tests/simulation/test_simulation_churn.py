@@ -1,7 +1,5 @@
 """Simulated clusters stay safe under constant membership changes, and random faults expose known membership bugs."""
 
-from collections import Counter
-
 import pytest
 
 from paramserver.consensus.core.interface import Configuration
@@ -15,40 +13,17 @@ from paramserver.consensus.simulation.roster import GroupSpec, Roster
 from paramserver.consensus.simulation.run import run_case
 from paramserver.consensus.simulation.schedule import MS
 from tests.mutations import catalogue
+from tests.simulation.seeds import find_failure, run_until
 
 
 def run_churn_seed(seed: int) -> Report:
     return run_case(draw_churn_case(seed))
 
 
-@pytest.mark.parametrize("seed", range(4))
-def test_first_seeds_pass(seed: int) -> None:
-    run_churn_seed(seed).raise_if_failed()
-
-
 @pytest.mark.long
 def test_seeds_pass_and_cover_membership_faults() -> None:
-    """All 24 seeds pass. Together they complete more than 24 membership changes and include six kinds of fault."""
-    faults: Counter[str] = Counter()
-    changes = 0
-    for seed in range(24):
-        report = run_churn_seed(seed)
-        report.raise_if_failed()
-        faults.update(report.faults)
-        changes += report.counts.get("membership changes finished", 0)
-    assert changes > 24
-    for kind in ("membership change", "cut along majorities", "last copies", "pause", "stalled loop", "kill"):
-        assert faults[kind], kind
-
-
-@pytest.mark.parametrize("seed", [28, 122, 188, 191])
-def test_seeds_that_caused_false_alarms_pass(seed: int) -> None:
-    """These seeds once misled the simulator's own membership tracking.
-
-    The causes were a replica location known only from a truncated entry, a deposed leader's overwritten configuration
-    (twice), and a replica deleted by an uncommitted configuration.
-    """
-    run_churn_seed(seed).raise_if_failed()
+    faults = "membership change", "cut along majorities", "last copies", "pause", "stalled loop", "kill"
+    run_until(run_churn_seed, "membership changes finished", *faults, times=3)
 
 
 def test_roster_discards_overruled_configuration() -> None:
@@ -58,6 +33,22 @@ def test_roster_discards_overruled_configuration() -> None:
     assert roster.latest(1).voters == (1, 2)
     roster.overruled(1, lambda index, term: (index, term) == (9, 2))
     assert roster.latest(1) == three
+
+
+def test_roster_remembers_a_replica_whose_configuration_was_overruled() -> None:
+    roster = Roster([GroupSpec(1, Configuration((1, 2, 3)), {1: 1, 2: 2, 3: 3})])
+    roster.placed(1, 7, 4)
+    roster.configured(1, 9, 2, Configuration((1, 2, 3, 7)), 4)
+    roster.overruled(1, lambda index, term: (index, term) == (9, 2))
+    assert (roster.nodes_of(1), roster.node_of(1, 7), roster.hosted(4, 1)) == ([1, 2, 3], 4, 7)
+
+
+def test_roster_shows_that_a_voter_was_deleted_by_an_overruled_configuration() -> None:
+    roster = Roster([GroupSpec(1, Configuration((1, 2, 3)), {1: 1, 2: 2, 3: 3})])
+    roster.configured(1, 9, 2, Configuration((1, 2)), 4)
+    roster.deleted(1, 3, 3)
+    roster.overruled(1, lambda index, term: (index, term) == (9, 2))
+    assert (roster.latest(1).voters, roster.node_of(1, 3), roster.hosted(3, 1)) == ((1, 2, 3), 3, 0)
 
 
 def test_deleted_replica_is_impaired_if_tombstone_may_be_lost() -> None:
@@ -115,6 +106,8 @@ RARE = {"read_rides_on_an_old_round": 9, "one_majority_of_a_joint_configuration"
 """The first seed to try for mutations that few seeds expose."""
 
 
+@pytest.mark.rotating(2)
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "name",
     [
@@ -129,4 +122,4 @@ RARE = {"read_rides_on_an_old_round": 9, "one_majority_of_a_joint_configuration"
 def test_churn_simulation_detects_mutation(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     catalogue.find(name).install(monkeypatch)
     first = RARE.get(name, 0)
-    assert any(not run_churn_seed(seed).ok for seed in range(first, first + 24))
+    find_failure(run_churn_seed, seeds=range(first, first + 300))

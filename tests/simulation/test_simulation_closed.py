@@ -3,20 +3,14 @@
 Training afterwards is bit-identical to the reference run.
 """
 
-from collections import Counter
-
 import pytest
 
 from tests.simulation.closed_clusters import REACHED, StartsClosed
+from tests.simulation.seeds import run_until
 
 
 def test_first_seeds_pass_and_reach_every_situation():
-    counts = Counter()
-    for seed in (0, 2, 3):
-        report = StartsClosed(seed).run()
-        report.raise_if_failed()
-        counts.update(report.counts)
-    assert [situation for situation in REACHED if not counts[situation]] == []
+    run_until(lambda seed: StartsClosed(seed).run(), *REACHED, times=2)
 
 
 @pytest.mark.long

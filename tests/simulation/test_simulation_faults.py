@@ -15,8 +15,10 @@ from paramserver.consensus.simulation.ledger import Ledger
 from paramserver.consensus.simulation.node import SimulatedNode
 from paramserver.consensus.simulation.plans import HOUR_MS
 from paramserver.consensus.simulation.profile import Profile
+from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.schedule import MS
 from paramserver.lab.simulation import run_seed as train_seed
+from tests.simulation.seeds import run_until
 from tests.simulation.single_fault import (
     ELECTION_MS,
     SMALL_SNAPSHOTS,
@@ -83,13 +85,13 @@ def test_fault_04_cluster_power_cut_loses_no_acknowledged_write(seed: int) -> No
 
 def test_fault_06_node_discards_torn_tail_and_starts() -> None:
     """Power cuts during slow syncs leave partially written records. The nodes recover, and every run passes."""
-    torn = 0
-    for seed in (3, 7, 8):
-        cuts = [fault(FaultKind.POWER, 800 + 450 * i, 60, nodes=(1 + i % 3,)) for i in range(6)]
-        slow = Profile(sync_us=(5 * MS, 20 * MS))
-        run = prepare(cuts, seed=seed, profile=slow, clients=8, load_ms=3600).run((800, 3100))
-        torn += run.report.counts["torn tails"]
-    assert torn
+    cuts = [fault(FaultKind.POWER, 800 + 450 * i, 60, nodes=(1 + i % 3,)) for i in range(6)]
+    slow = Profile(sync_us=(5 * MS, 20 * MS))
+
+    def run(seed: int) -> Report:
+        return prepare(cuts, seed=seed, profile=slow, clients=8, load_ms=3600).run((800, 3100)).report
+
+    run_until(run, "torn tails")
 
 
 # --- Disks
@@ -97,16 +99,15 @@ def test_fault_06_node_discards_torn_tail_and_starts() -> None:
 
 def test_fault_07_replica_with_corrupt_log_does_not_lead_or_serve() -> None:
     """A bit flips on the leader's disk. The replica stays a non-serving follower until it is resynchronized."""
-    noticed = 0
-    for seed in range(4, 8):
-        run = prepare([of_leader(FaultKind.FLIP, 1200, 400, amount=7)], seed=seed)
-        forgetful: list[NodeId] = []
 
-        def observe(run: Run = run, forgetful: list[NodeId] = forgetful) -> None:
+    def flip(seed: int) -> Report:
+        run = prepare([of_leader(FaultKind.FLIP, 1200, 400, amount=7)], seed=seed)
+
+        def observe() -> None:
             for node in run.cluster.nodes.values():
                 status = run.status(node)
                 if status is not None and status.forgetful:
-                    forgetful.append(node.node)
+                    run.cluster.counts["flip in a live part of the log"] = 1
                     assert status.role is Role.FOLLOWER
                     assert not status.ready_to_serve
 
@@ -114,8 +115,9 @@ def test_fault_07_replica_with_corrupt_log_does_not_lead_or_serve() -> None:
         run.run((1200, 1600))
         assert run.report.faults == {"bit flip": 1}
         assert not run.cluster.roster.impaired, "the replica must be resynchronized or replaced"
-        noticed += bool(forgetful)
-    assert noticed >= 2, "too few flips hit a live part of the log"
+        return run.report
+
+    run_until(flip, "flip in a live part of the log", times=2)
 
 
 @pytest.mark.parametrize("seed", [1, 3])
@@ -244,14 +246,7 @@ def test_fault_20_full_restart_elects_leader_within_ten_timeouts(seeds: int) -> 
 
 def test_fault_27_push_of_killed_worker_is_applied_at_most_once() -> None:
     """Workers are killed during training on healthy servers. The weights still match the reference run."""
-    killed = acknowledged = 0
-    for seed in range(2):
-        report = train_seed(seed, plan=(), profile=Profile(), nodes=3)
-        report.raise_if_failed()
-        killed += report.counts.get("rank killed", 0)
-        acknowledged += report.acknowledged
-    assert killed >= 3
-    assert acknowledged > 100
+    run_until(lambda seed: train_seed(seed, plan=(), profile=Profile(), nodes=3), ("rank killed", "rank: APPLIED"))
 
 
 def test_fault_31_diverged_replica_stops_serving_and_is_rebuilt() -> None:

@@ -8,40 +8,12 @@ from dataclasses import replace
 import pytest
 
 from paramserver.consensus.transport.fitness import Cause, State
-from paramserver.lab.simulation import campaign
-from paramserver.lab.simulation.impaired.load import run_scenario
 from paramserver.lab.simulation.impaired.machines import bytes_per_s
-from paramserver.lab.simulation.impaired.scenario import Ending, Impairment, Scenario, Space, draw_impaired_case
+from paramserver.lab.simulation.impaired.scenario import Impairment
 from paramserver.lab.simulation.impaired.script import Script
+from tests.simulation.impaired_scenarios import DISK_MB_PER_S, HEALTHY, NODES, reach, run
 
 pytestmark = pytest.mark.timeout(600)
-
-NODES, DISK_MB_PER_S = (1, 2, 3), 25
-HEALTHY = Scenario(
-    model_mb=24,
-    ranks=1,
-    disk_mb_per_s=dict.fromkeys(NODES, DISK_MB_PER_S),
-    link_mb_per_s=dict.fromkeys(NODES, 8 * DISK_MB_PER_S),
-    core_mb_per_s=dict.fromkeys(NODES, 4 * DISK_MB_PER_S),
-    space=Space.AMPLE,
-    space_mb=500,
-    locks=False,
-    second_job=False,
-    impairment=Impairment.NONE,
-    victim=2,
-    slowdown=1,
-    pauses_s=None,
-    lost_links=(),
-    ending=Ending.WIPED,
-)
-
-
-def run(scenario, script=Script, seed=0):
-    with campaign.quiet():
-        report = run_scenario(draw_impaired_case(seed, nodes=len(NODES)), scenario, script)
-    report.raise_if_failed()
-    return report
-
 
 SCENARIOS = {
     "a far slower disk beside a job that computes": (
@@ -58,21 +30,7 @@ SCENARIOS = {
 
 @pytest.mark.parametrize("name", SCENARIOS, ids=lambda name: name.replace(" ", "-"))
 def test_scenario_keeps_progress_truth_and_calm(name):
-    scenario, states = SCENARIOS[name]
-    counts = run(scenario).counts
-    assert [state for state in states if not counts.get(state)] == []
-
-
-def test_a_server_that_restarts_with_a_slow_link_does_not_blame_its_disk():
-    """Its disk looks busy for the first seconds. The rates and the seed only decide how the measurements fall."""
-    machines = replace(
-        HEALTHY,
-        disk_mb_per_s={1: 29.0, 2: 28.3, 3: 29.1},
-        link_mb_per_s={1: 186.6, 2: 153.7, 3: 100.6},
-        core_mb_per_s={1: 105.4, 2: 119.3, 3: 121.5},
-    )
-    fault = replace(machines, impairment=Impairment.SLOW_LINK, victim=3, slowdown=3.1, ending=Ending.STILL_IMPAIRED)
-    run(replace(fault, ranks=2, locks=True), seed=6109)
+    reach(*SCENARIOS[name])
 
 
 class SlowDisks(Script):

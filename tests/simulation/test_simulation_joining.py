@@ -4,6 +4,7 @@ The runs have the usual faults, and compare every update with a NumPy reference.
 """
 
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
@@ -12,14 +13,15 @@ from paramserver.lab.simulation.campaign import COUNTING, ELASTIC, RECIPE, SYSTE
 from paramserver.server.shard.leader.aggregation import GradientAggregator
 from paramserver.server.shard.leader.streams import StreamState
 from paramserver.worker.push.engine import Engine
+from tests.simulation.seeds import run_until
 
-RUNS = [
-    (SYSTEM, 1, ("kept", "sums carried over")),
-    (RECIPE, 22, ("kept", "rewound", "sums carried over")),
-    (ELASTIC, 1, ("kept", "rewound")),
-    (COUNTING, 4, ("kept", "rewound")),
-    (TABLES, 1, ("kept", "rewound")),
-]
+CASES = {
+    SYSTEM: ("kept", "sums carried over"),
+    RECIPE: ("kept", "rewound", "sums carried over"),
+    ELASTIC: ("kept", "rewound"),
+    COUNTING: ("kept", "rewound"),
+    TABLES: ("kept", "rewound"),
+}
 
 
 def watch(monkeypatch):
@@ -46,16 +48,15 @@ def watch(monkeypatch):
     return counts
 
 
-@pytest.mark.parametrize(("kind", "seed", "cases"), RUNS, ids=[run[0] for run in RUNS])
-def test_a_new_view_ends_only_the_streams_of_changed_leases(kind, seed, cases, monkeypatch):
-    """In five kinds of simulation, a view change keeps or rewinds every stream whose lease is unchanged.
-
-    A seed's run shifts with the code, so the following seeds run too if it no longer reaches all cases.
-    """
+@pytest.mark.rotating(2)
+@pytest.mark.parametrize("kind", CASES)
+def test_a_new_view_ends_only_the_streams_of_changed_leases(kind, monkeypatch):
+    """In five kinds of simulation, a view change keeps or rewinds every stream whose lease is unchanged."""
     counts = watch(monkeypatch)
-    for one in range(seed, seed + 10):
-        run_one(one, kind=kind).raise_if_failed()
+
+    def run(seed):
+        report = run_one(seed, kind=kind)
         assert counts["ended"] == 0
-        if not (missing := [case for case in cases if not counts[case]]):
-            break
-    assert missing == []
+        return replace(report, counts=counts)
+
+    run_until(run, *CASES[kind])

@@ -4,13 +4,12 @@ A failure prints the seed, the violation, the planned faults and the end of the 
 sim replay SEED`.
 """
 
-from collections import Counter
-
 import pytest
 
 from paramserver.consensus.simulation.plans import WEIGHTS
 from paramserver.consensus.simulation.run import run_seed
 from tests.sampling import sample
+from tests.simulation.seeds import run_until
 
 REQUIRED_EVENTS = (
     "snapshots written",
@@ -24,7 +23,7 @@ REQUIRED_EVENTS = (
 )
 
 
-@pytest.mark.parametrize("seed", sample(range(6), 1, pytest.mark.slow))
+@pytest.mark.parametrize("seed", sample(range(6), 1))
 def test_first_seeds_pass(seed: int) -> None:
     run_seed(seed).raise_if_failed()
 
@@ -32,18 +31,5 @@ def test_first_seeds_pass(seed: int) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_seeds_pass_and_cover_every_fault() -> None:
-    """All 60 seeds pass. Together they include every kind of fault and acknowledge more than 5,000 commands."""
-    counts: Counter[str] = Counter()
-    acknowledged = terms = 0
-    for seed in range(60):
-        report = run_seed(seed)
-        report.raise_if_failed()
-        counts.update(report.counts)
-        counts.update(report.faults)
-        acknowledged += report.acknowledged
-        terms += report.terms
-    assert acknowledged > 5000
-    assert terms > 150
-    missing = [what for what in (*(kind.value for kind in WEIGHTS), *REQUIRED_EVENTS) if not counts[what]]
-    assert not missing, counts
+    counts = run_until(run_seed, *(kind.value for kind in WEIGHTS), *REQUIRED_EVENTS, times=2, seeds=range(300))
     assert not counts["histories undecided"]

@@ -3,11 +3,12 @@
 Every run checks L1 one-holder, L2 holder-knows-first, L3 rising-tokens and L4 live-parties.
 """
 
-from collections import Counter
+from functools import partial
 
 import pytest
 
 from paramserver.lab.simulation.campaign import LOCKS, run_one
+from tests.simulation.seeds import run_until
 
 REQUIRED_EVENTS = (
     "locks granted",
@@ -24,13 +25,7 @@ REQUIRED_EVENTS = (
 
 @pytest.mark.timeout(200)
 def test_locks_exclude_and_barriers_wait_under_faults() -> None:
-    """Four seeds pass. Together they include lost locks, killed clients, killed leaders and repeated barriers."""
-    counts: Counter[str] = Counter()
-    for seed in (0, 1, 5, 7):
-        report = run_one(seed, kind=LOCKS)
-        report.raise_if_failed()
-        counts.update(report.counts)
-    assert not [what for what in REQUIRED_EVENTS if not counts[what]], counts
+    run_until(partial(run_one, kind=LOCKS), *REQUIRED_EVENTS, times=2)
 
 
 @pytest.mark.long

@@ -11,15 +11,18 @@ from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.run import run_seed
 from paramserver.lab.simulation import run_seed as train_seed
 from tests.mutations import catalogue
+from tests.simulation.seeds import find_failure
 
-SEEDS = 36
-
-
-def any_seed_fails(run: Callable[[int], Report], first: int = 0) -> bool:
-    """Return whether any seed fails. To save time, start at `first`, a seed that has exposed the bug before."""
-    return any(not run((first + seed) % SEEDS).ok for seed in range(SEEDS))
+pytestmark = pytest.mark.timeout(600)
 
 
+def detect(name: str, run: Callable[[int], Report], first: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Search for a seed that fails. To save time, start at `first`, a seed that has exposed the bug before."""
+    catalogue.find(name).install(monkeypatch)
+    find_failure(run, seeds=range(first, first + 300))
+
+
+@pytest.mark.rotating(2)
 @pytest.mark.parametrize(
     ("name", "first"),
     [
@@ -32,11 +35,10 @@ def any_seed_fails(run: Callable[[int], Report], first: int = 0) -> bool:
     ],
 )
 def test_ledger_simulation_detects_mutation(name: str, first: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    catalogue.find(name).install(monkeypatch)
-    assert any_seed_fails(run_seed, first)
+    detect(name, run_seed, first, monkeypatch)
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize(("name", "first"), [("weights_in_place", 1), ("judge_before_no_op", 14)])
 def test_training_simulation_detects_mutation(name: str, first: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    catalogue.find(name).install(monkeypatch)
-    assert any_seed_fails(train_seed, first)
+    detect(name, train_seed, first, monkeypatch)

@@ -4,13 +4,16 @@ Each save is compared with a reference run, block by block, and so is the run th
 """
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
 from paramserver.consensus.simulation.profile import Profile
+from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.schedule import MS
 from paramserver.lab.simulation import changer
 from paramserver.lab.simulation.system import SystemLoad, draw_system_case, run_load
+from tests.simulation.seeds import run_until
 
 
 class Abandoning(SystemLoad):
@@ -43,17 +46,14 @@ def busy_changer(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(changer, "SAVE_PERCENT", 100)
 
 
-def run(seed: int, **kind: bool) -> dict[str, int]:
+def run(seed: int, **kind: bool) -> Report:
     case = replace(draw_system_case(seed, nodes=3), plan=(), profile=Profile())
     case = replace(case, options=replace(case.options, load_ms=2500))
-    report = run_load(case, Abandoning(seed=seed, load_ms=case.options.load_ms, stall_s=0.05, **kind))
-    report.raise_if_failed()
-    return dict(report.counts)
+    return run_load(case, Abandoning(seed=seed, load_ms=case.options.load_ms, stall_s=0.05, **kind))
 
 
 @pytest.mark.timeout(200)
-@pytest.mark.parametrize("seed", [1])
-def test_an_unfinished_step_is_saved_and_loaded(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unfinished_step_is_saved_and_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
     """All workers die after only some groups have applied a step. That state is saved and loaded correctly."""
     check = changer.SimulatedChanger._check
 
@@ -64,10 +64,9 @@ def test_an_unfinished_step_is_saved_and_loaded(seed: int, monkeypatch: pytest.M
 
     monkeypatch.setattr(changer.SimulatedChanger, "_check", keep_only_unfinished)
     monkeypatch.setattr(changer, "KEEPS", (changer.LOAD,) * 5)
-    assert run(seed, keeping=True).get("unfinished step loaded")
+    run_until(partial(run, keeping=True), "unfinished step loaded")
 
 
 @pytest.mark.timeout(200)
-@pytest.mark.parametrize("seed", [3])
-def test_a_cut_does_not_wait_for_an_unfinished_step(seed: int) -> None:
-    assert run(seed, cutting=True).get("unfinished step saved")
+def test_a_cut_does_not_wait_for_an_unfinished_step() -> None:
+    run_until(partial(run, cutting=True), "unfinished step saved")

@@ -6,23 +6,22 @@ promised steps. Each save must hold one version of all weights and optimizer sta
 behind.
 """
 
-from collections import Counter
+from dataclasses import replace
 
 import pytest
 
+from tests.simulation.seeds import run_until
 from tests.simulation.system_seeds import run_changing_seed
 
-REQUIRED_EVENTS = ("rate changed", "changer killed", "rank killed", "model saved", "pins")
+REQUIRED_EVENTS = ("rate changed", "changer killed", "rank killed", "model saved", "pins abandoned")
+
+
+def run(seed):
+    report = run_changing_seed(seed)
+    abandoned = report.counts.get("pins", 0) - report.counts.get("model saved", 0)
+    return replace(report, counts={**report.counts, "pins abandoned": abandoned})
 
 
 @pytest.mark.timeout(200)
 def test_learning_rate_changes_at_same_step_in_all_blocks() -> None:
-    """Six seeds pass. Together they include rate changes, saves, killed clients and an abandoned pin."""
-    counts: Counter[str] = Counter()
-    for seed in (1, 4, 8, 10, 14, 17):
-        report = run_changing_seed(seed)
-        report.raise_if_failed()
-        counts.update(report.counts)
-    assert counts["rate changed"] > 5
-    assert counts["pins"] > counts["model saved"], "no client was killed while it held a pin"
-    assert not [what for what in REQUIRED_EVENTS if not counts[what]], counts
+    run_until(run, *REQUIRED_EVENTS, times=2)

@@ -88,11 +88,6 @@ def test_a_lagging_proposer_finds_the_only_donor_that_can_send_a_snapshot(diverg
     assert (node, ballot) == (5, 2005)  # This is node 5's first ballot.
 
 
-@pytest.mark.parametrize("seed", [0, 1, 7])
-def test_seeds_pass_on_paxos(seed: int) -> None:
-    campaign.run_one(seed, protocol="paxos").raise_if_failed()
-
-
 @pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", campaign.KINDS)

@@ -1,5 +1,6 @@
 """The simulator is deterministic: the same seed gives the same trace in any process."""
 
+import logging
 import os
 import subprocess
 import sys
@@ -11,8 +12,10 @@ from paramserver.consensus.core.replica.core import ReplicaCore
 from paramserver.consensus.core.replica.durability import Durability
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.run import run_seed
+from paramserver.lab.simulation import campaign
 from paramserver.lab.simulation import run_seed as train_seed
 from tests.sampling import rotating
+from tests.simulation.seeds import find_failure
 from tests.simulation.system_seeds import run_system_seed
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -49,7 +52,7 @@ def test_a_failure_shows_seed_faults_and_trace(monkeypatch: pytest.MonkeyPatch) 
     """Terms and votes are not persisted, so a seed fails. Its report contains the seed, fault plan and trace."""
     monkeypatch.setattr(Durability, "issue_hard_state", lambda self, number, *, commit_hint: None)
     monkeypatch.setattr(Durability, "hard_state_due", lambda self: False)
-    failed = next(report for report in map(run_seed, range(20)) if report.failure.startswith("Violated: group"))
+    failed = find_failure(run_seed, "Violated: group")
     text = failed.text()
     assert f"seed {failed.seed}: Violated: group" in text
     assert failed.plan
@@ -58,3 +61,11 @@ def test_a_failure_shows_seed_faults_and_trace(monkeypatch: pytest.MonkeyPatch) 
     assert "starts life " in text
     with pytest.raises(Violated, match=failed.trace_hash):
         failed.raise_if_failed()
+
+
+def test_running_a_seed_leaves_the_log_levels_alone() -> None:
+    """A run restores the logger's level. Otherwise, later tests in the same process would capture no log records."""
+    logger = logging.getLogger("consensus")
+    before = logger.level
+    campaign.run_one(0)
+    assert logger.level == before

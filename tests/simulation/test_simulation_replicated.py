@@ -15,6 +15,8 @@ from paramserver.consensus.simulation.node import SimulatedNode
 from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.run import run_case, run_seed
 from paramserver.consensus.storage.interface import Recovery
+from tests.sampling import rotating
+from tests.simulation.seeds import find_failure
 
 OPTIONS = SimulationOptions(replicated=True, load_ms=4000)
 
@@ -56,12 +58,13 @@ def test_replica_is_resynchronized_after_power_cut(forgetful: list[int]) -> None
     assert len(forgetful) >= 6
 
 
+@pytest.mark.timeout(600)
 def test_simulation_fails_when_loss_detection_is_disabled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("paramserver.consensus.storage.clean_shutdown.possible_loss", lambda filesystem, directory: "")
-    assert any(not run(seed, leader_failures()).ok for seed in range(39, 100))
+    find_failure(lambda seed: run(seed, leader_failures()), seeds=range(39, 339))
 
 
-@pytest.mark.parametrize("seed", [seed for seed in range(60) if draw_replicated(seed)])
+@pytest.mark.parametrize("seed", rotating(filter(draw_replicated, range(60)), 2))
 def test_seeds_with_replicated_durability_pass(seed: int) -> None:
     case = draw_case(seed)
     assert case.options.replicated

@@ -5,10 +5,14 @@ replica must be bit-identical to a NumPy run (E2 roster-first, E3 ready-has-seen
 late-members, E8 excluded-members).
 """
 
-from collections import Counter
+from dataclasses import replace
 
 import pytest
 
+from paramserver.lab.simulation import member
+from paramserver.lab.simulation.campaign import ROUNDS, draw_case, run_case
+from paramserver.lab.simulation.elastic import ElasticSteps
+from tests.simulation.seeds import run_until
 from tests.simulation.system_seeds import run_rounds_seed
 
 REQUIRED_EVENTS = (
@@ -22,12 +26,22 @@ REQUIRED_EVENTS = (
 )
 
 
+def run_with_split_rounds(seed):
+    """Let members die often, and count the listed rounds in which a lost member reached only some blocks."""
+    check, split = ElasticSteps._check_listed, []
+
+    def counting(self, one, later):
+        check(self, one, later)
+        split.append(bool(later.before))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(member, "DIES_PERCENT", 25)
+        patch.setattr(ElasticSteps, "_check_listed", counting)
+        report = run_case(draw_case(seed, kind=ROUNDS, nodes=3), kind=ROUNDS)
+    return replace(report, counts={**report.counts, "split rounds": sum(split)})
+
+
 @pytest.mark.timeout(200)
 def test_rounds_continue_as_members_join_and_leave() -> None:
-    """Seven seeds pass. Together they include killed, stalled, late and excluded members, and a recomputed roster."""
-    counts: Counter[str] = Counter()
-    for seed in (1, 3, 7, 15, 28, 48, 64):  # In the last two, a lost member reached only some blocks.
-        report = run_rounds_seed(seed)
-        report.raise_if_failed()
-        counts.update(report.counts)
-    assert not [what for what in REQUIRED_EVENTS if not counts[what]], counts
+    run_until(run_rounds_seed, *REQUIRED_EVENTS)
+    run_until(run_with_split_rounds, "split rounds")

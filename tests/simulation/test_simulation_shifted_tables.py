@@ -8,14 +8,20 @@ from paramserver.lab.simulation import tables
 from paramserver.server.catalogue.models import lifecycle
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 12))])
-def test_shifted_tables_match_reference_run(seed, monkeypatch):
-    """The table simulation passes when every table has a nonzero `shift`."""
+def run_shifted_seed(seed):
+    """Run the table simulation with a nonzero `shift` in every table."""
     draw = tables.draw_tables
-    monkeypatch.setattr(lifecycle, "even_shifts", lambda spec, parts: [1, 2])
-    monkeypatch.setattr(
-        tables,
-        "draw_tables",
-        lambda source: tuple(replace(table, shift=at) for at, table in enumerate(draw(source), 1)),
-    )
-    tables.run_tables_case(tables.draw_tables_case(seed, nodes=3)).raise_if_failed()
+
+    def draw_shifted(source):
+        return tuple(replace(table, shift=at) for at, table in enumerate(draw(source), 1))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(lifecycle, "even_shifts", lambda spec, parts: [1, 2])
+        patch.setattr(tables, "draw_tables", draw_shifted)
+        return tables.run_tables_case(tables.draw_tables_case(seed, nodes=3))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(12))
+def test_shifted_tables_match_reference_run(seed):
+    run_shifted_seed(seed).raise_if_failed()

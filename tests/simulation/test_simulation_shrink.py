@@ -11,6 +11,7 @@ from paramserver.consensus.simulation.case import draw_case
 from paramserver.consensus.simulation.run import run_case
 from paramserver.consensus.simulation.shrink import likeness, shrink
 from paramserver.lab.simulation import campaign
+from tests.simulation.seeds import find_failure
 
 
 def forget_hard_state(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -25,8 +26,8 @@ def failing_seed() -> int:
 
     Some other seeds fail on liveness first, because reads wait forever for a durable term.
     """
-    seeds = (seed for seed in range(100) if (case := draw_case(seed)).nodes == 3 and len(case.plan) > 10)
-    return next(seed for seed in seeds if run_case(draw_case(seed)).failure.startswith("Violated: group"))
+    seeds = (seed for seed in range(300) if (case := draw_case(seed)).nodes == 3 and len(case.plan) > 10)
+    return find_failure(lambda seed: run_case(draw_case(seed)), "Violated: group", seeds=seeds).seed
 
 
 def test_a_failing_case_shrinks_and_replays(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,6 +17,7 @@ from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 from paramserver.server.features import JOINING
 from paramserver.server.membership.standing import Standing
 from paramserver.v1 import paramserver_pb2 as pb
+from tests.simulation.seeds import find_failure
 
 
 def test_a_story_is_repeatable():
@@ -27,7 +28,7 @@ def test_a_story_is_repeatable():
 @pytest.mark.long
 def test_a_failing_story_shrinks_to_a_few_lines(monkeypatch):
     monkeypatch.setattr(Standing, "_missing", lambda self: set())
-    failing = next(one for seed in range(100) if not (one := campaign.run_one(seed, kind=campaign.STORIES)).ok)
+    failing = find_failure(lambda seed: campaign.run_one(seed, kind=campaign.STORIES))
     shrunk = campaign.shrink_one(failing.seed, failing, kind=campaign.STORIES).report
     assert not shrunk.ok
     assert len(shrunk.plan) < len(failing.plan)

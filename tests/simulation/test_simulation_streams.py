@@ -1,8 +1,11 @@
 """Positions and gradients that would overflow, under faults in every mode with ranks (`streams.py`)."""
 
+from functools import partial
+
 import pytest
 
 from paramserver.model.spec import Mode
+from tests.simulation.seeds import run_until
 from tests.simulation.streams import run_stream
 
 MODES = (Mode.FIXED, Mode.ELASTIC, Mode.SSP, Mode.ASP)
@@ -11,23 +14,13 @@ MODES = (Mode.FIXED, Mode.ELASTIC, Mode.SSP, Mode.ASP)
 @pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode.name)
 @pytest.mark.rotating(1)
 def test_positions_match_the_weights_and_no_overflow_is_applied(mode: Mode) -> None:
-    for seed in range(4, 24):
-        report = run_stream(seed, mode)
-        report.raise_if_failed()
-        if report.counts.get("overflow rejected") and report.counts.get("batch repeated"):
-            return
-    pytest.fail("no seed rejected an overflow and repeated a batch")
+    run_until(partial(run_stream, mode=mode), ("overflow rejected", "batch repeated"))
 
 
 @pytest.mark.parametrize("mode", [Mode.SSP, Mode.ASP], ids=lambda mode: mode.name)
 @pytest.mark.rotating(1)
 def test_positions_in_the_entries_of_their_pushes_match_the_weights(mode: Mode) -> None:
-    for seed in range(20):
-        report = run_stream(seed, mode, one_block=True)
-        report.raise_if_failed()
-        if report.counts.get("push bundles") and report.counts.get("pushes repeated"):
-            return
-    pytest.fail("no seed repeated a bundle")
+    run_until(partial(run_stream, mode=mode, one_block=True), ("push bundles", "pushes repeated"))
 
 
 @pytest.mark.long

@@ -1,5 +1,6 @@
 """Simulations of the complete system under faults: bootstrap, the metadata group, services and real clients."""
 
+from tests.simulation.seeds import run_until
 from tests.simulation.system_seeds import run_system_seed
 
 
@@ -8,16 +9,9 @@ def test_the_same_seed_gives_the_same_run() -> None:
 
 
 def test_reads_meet_their_freshness_guarantees() -> None:
-    """A seed passes that includes conditional, linearizable and bounded-staleness reads."""
-    report = run_system_seed(4)
-    report.raise_if_failed()
-    assert report.counts["reads of nothing newer"] > 0
-    assert report.counts["linearizable reads"] > 0
-    assert report.counts["bounded reads"] > 0
+    run_until(run_system_seed, "reads of nothing newer", "linearizable reads", "bounded reads")
 
 
 def test_a_client_of_another_cluster_is_never_served() -> None:
     """Clients of another cluster, or of an earlier incarnation, send requests. The run fails if one is served."""
-    report = run_system_seed(2)
-    report.raise_if_failed()
-    assert report.counts["outsider refused"] > 0
+    run_until(run_system_seed, "outsider refused")

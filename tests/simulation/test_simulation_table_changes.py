@@ -33,6 +33,7 @@ from paramserver.worker.tables.edits import RowEditor
 from paramserver.worker.tables.loading import pages_of
 from paramserver.worker.tables.lookup import RowReader
 from paramserver.worker.tables.names import places, shared_name
+from tests.simulation.seeds import run_until
 
 KEYS = np.arange(12)
 
@@ -79,6 +80,7 @@ class Editor(SimulatedChanger):
                 before, model = model, await catalogue.describe("edited")
                 if model.model != before.model:
                     rows[new] = rows.pop(name)
+                    counts["changes made"] += 1
             elif kind == "write":
                 rows[name][keys] = source.random()
                 await editor.edit(
@@ -119,21 +121,28 @@ class EditLoad(SystemLoad):
         """The editor has checked every operation, and the simulator compares the replicas."""
 
 
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("protocol", ["raft", "paxos"])
-@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 60), marks=pytest.mark.long)], ids=["few", "many"])
-def test_edits_apply_once_and_changes_are_atomic(seeds, protocol, monkeypatch):
+def run_edits_seed(seed, protocol="raft"):
     async def inline(function, *arguments):
         return function(*arguments)
 
-    monkeypatch.setattr(asyncio, "to_thread", inline)
-    counts = Counter()
-    for seed in seeds:
-        case = campaign.draw_case(seed, kind=campaign.SYSTEM, nodes=3, protocol=protocol)
-        report = run_load(case, EditLoad(seed=seed, load_ms=case.options.load_ms, changing=True))
-        report.raise_if_failed()
-        counts.update(report.counts)
-    assert min(counts["write"], counts["delete"], counts["change"] - counts["changes failed"]) > 0
+    case = campaign.draw_case(seed, kind=campaign.SYSTEM, nodes=3, protocol=protocol)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(asyncio, "to_thread", inline)
+        return run_load(case, EditLoad(seed=seed, load_ms=case.options.load_ms, changing=True))
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.rotating(1)
+@pytest.mark.parametrize("protocol", ["raft", "paxos"])
+def test_edits_apply_once_and_changes_are_atomic(protocol):
+    run_until(partial(run_edits_seed, protocol=protocol), "write", "delete", "changes made", times=2)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("protocol", ["raft", "paxos"])
+@pytest.mark.parametrize("seed", range(60))
+def test_many_seeds_pass_with_edits(seed, protocol):
+    run_edits_seed(seed, protocol).raise_if_failed()
 
 
 class CohortLoad(SystemLoad):
@@ -146,11 +155,10 @@ class CohortLoad(SystemLoad):
         super().begin(cluster)
 
 
+def run_cohorts_seed(seed):
+    case = campaign.draw_case(seed, kind=campaign.SYSTEM, nodes=3)
+    return run_load(case, CohortLoad(seed=seed, load_ms=case.options.load_ms))
+
+
 def test_blocks_with_several_cohorts_train_like_the_reference():
-    counts = Counter()
-    for seed in range(4):
-        case = campaign.draw_case(seed, kind=campaign.SYSTEM, nodes=3)
-        report = run_load(case, CohortLoad(seed=seed, load_ms=case.options.load_ms))
-        report.raise_if_failed()
-        counts.update(report.counts)
-    assert counts["cohorts"]
+    run_until(run_cohorts_seed, "cohorts")

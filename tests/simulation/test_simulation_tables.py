@@ -1,7 +1,6 @@
 """Training with tables on simulated clusters under faults.
 
-Every run checks T1 to T4, and compares each replica, snapshot and lookup with a reference. A test starts at a seed that
-reaches its case. If a change to the product moves that seed away from the case, the test continues with the next ones.
+Every run checks T1 to T4, and compares each replica, snapshot and lookup with a reference.
 """
 
 from functools import cache
@@ -9,76 +8,66 @@ from functools import cache
 import pytest
 
 from paramserver.consensus.simulation.report import Report
-from paramserver.lab.simulation.campaign import TABLES, run_one
-
-SEEDS_MAX = 60
+from paramserver.lab.simulation.campaign import TABLES, draw_case, run_case, run_one
+from tests.simulation.frequent_snapshots import with_frequent_snapshots
+from tests.simulation.seeds import run_until
 
 pytestmark = pytest.mark.timeout(600)
 
 
 @cache
 def run(seed: int) -> Report:
-    return run_one(seed, kind=TABLES)
-
-
-def reach(case: str, first_seed: int, seeds: int = SEEDS_MAX) -> None:
-    """Run seeds until `case` occurs. Every run must pass. To save time, `first_seed` is one that had the case."""
-    for seed in range(first_seed, first_seed + seeds):
-        report = run(seed)
-        report.raise_if_failed()
-        if report.counts.get(case):
-            return
-    pytest.fail(f"no seed has {case}")
+    return run_case(with_frequent_snapshots(draw_case(seed, kind=TABLES, nodes=3)), kind=TABLES)
 
 
 def test_a_piece_that_a_new_leader_logs_again_counts_once() -> None:
-    reach("pieces repeated", 17)
+    run_until(run, "pieces repeated")
 
 
 def test_pieces_of_an_earlier_view_are_discarded() -> None:
-    reach("pieces discarded", 1)
+    run_until(run, "pieces discarded")
 
 
 def test_restarted_rank_looks_up_rows_from_before_partial_step() -> None:
-    reach("lookups of the version before", 6)
+    run_until(run, "lookups of the version before")
 
 
 def test_snapshot_written_during_training_is_consistent() -> None:
-    reach("snapshots of rows that changed meanwhile", 11)
+    run_until(run, "snapshots of rows that changed meanwhile")
 
 
 def test_a_replica_continues_from_a_snapshot() -> None:
-    reach("snapshots restored with rows", 23)
+    run_until(run, "snapshots restored with rows")
 
 
 def test_rows_do_not_age_in_steps_that_do_not_update_their_table() -> None:
-    reach("steps in which no row aged", 11)
+    run_until(run, "steps in which no row aged")
 
 
 def test_rows_expire() -> None:
-    reach("rows evicted", 4)
+    run_until(run, "rows evicted")
 
 
 def test_tables_grow_while_they_are_trained_and_pinned() -> None:
-    reach("parts grown after a step", 6)
+    run_until(run, "parts grown after a step")
 
 
 def test_rows_are_clipped_by_global_gradient_norm() -> None:
-    reach("parts clipped", 1)
+    run_until(run, "parts clipped")
 
 
 def test_elastic_ranks_train_tables() -> None:
-    reach("parts updated", 2)
+    run_until(run, "parts updated")
 
 
 def test_the_same_seed_gives_the_same_run() -> None:
-    assert run_one(1, kind=TABLES).trace_hash == run(1).trace_hash
+    assert run.__wrapped__(1).trace_hash == run(1).trace_hash
 
 
 @pytest.mark.long
 @pytest.mark.timeout(1800)
 def test_many_seeds_pass_and_cover_rare_cases() -> None:
+    cases = "updates of rows held", "lookups of an old pinned version", "snapshots with pieces", "parts skipped"
     for seed in range(120):
-        run(seed).raise_if_failed()
-    for case in ("updates of rows held", "lookups of an old pinned version", "snapshots with pieces", "parts skipped"):
-        reach(case, 0, 240)
+        run_one(seed, kind=TABLES).raise_if_failed()
+    run_until(run, *cases, seeds=range(400))

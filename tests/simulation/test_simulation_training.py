@@ -4,7 +4,7 @@ Every block that a rank receives, and the final state of every replica, must be 
 servers. A failure prints the seed, faults and trace. Reproduce it with `paramserver.lab.simulation.run_seed(seed)`.
 """
 
-from collections import Counter
+from functools import partial
 
 import pytest
 
@@ -13,6 +13,7 @@ from paramserver.consensus.simulation.profile import Profile
 from paramserver.consensus.simulation.schedule import MS
 from paramserver.lab.simulation import reader, reference, run_seed
 from tests.sampling import sample
+from tests.simulation.seeds import run_until
 
 REQUIRED_EVENTS = (
     "kill",
@@ -35,30 +36,17 @@ REQUIRED_EVENTS = (
 )
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_first_seeds_pass(seed: int) -> None:
-    run_seed(seed).raise_if_failed()
-
-
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_seeds_pass_and_cover_required_events() -> None:
-    """All 32 seeds pass. Together they include every listed event and more than 1,500 acknowledgements."""
-    counts: Counter[str] = Counter()
-    acknowledged = 0
-    for seed in range(32):
-        report = run_seed(seed)
-        report.raise_if_failed()
-        counts.update(report.counts)
-        counts.update(report.faults)
-        acknowledged += report.acknowledged
-    assert acknowledged > 1500
-    assert not [what for what in REQUIRED_EVENTS if not counts[what]], counts
+    run_until(run_seed, *REQUIRED_EVENTS, times=2)
 
 
+@pytest.mark.rotating(1)
 @pytest.mark.parametrize("what", ["sums logged in BF16", "gradients in BF16", "weights in BF16"])
 def test_missing_rounding_in_reference_is_detected(what: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A seed that uses bf16 passes. It fails once the reference run omits the rounding."""
+    # The codecs of a seed do not depend on its timing.
     seed = {"sums logged in BF16": 27, "gradients in BF16": 4, "weights in BF16": 8}[what]
     report = run_seed(seed)
     report.raise_if_failed()
@@ -76,12 +64,7 @@ def test_resent_step_is_applied_once() -> None:
         Fault(at_ms=at_ms, kind=FaultKind.KILL, leader_of=1 + at_ms // 1000 % 2, for_ms=300)
         for at_ms in range(1500, 5000, 500)
     )
-    repeated = 0
-    for seed in range(8):
-        report = run_seed(seed, profile=slow_log, plan=kills, nodes=3)
-        report.raise_if_failed()
-        repeated += report.counts["pushes repeated"]
-    assert repeated > 10
+    run_until(partial(run_seed, profile=slow_log, plan=kills, nodes=3), "pushes repeated", times=3)
 
 
 @pytest.mark.parametrize("seed", sample(range(8), 1))

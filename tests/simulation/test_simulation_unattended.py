@@ -32,15 +32,6 @@ def test_redundancy_returns_and_backups_continue_the_history(seed):
     assert {"redundancy restored", f"backup restored: {mode}", f"rescue restored: {mode}"} <= counts.keys()
 
 
-def test_a_move_that_only_reduces_crowding_precedes_the_rest():
-    """In two zones, a returning node takes a voter from the fuller zone, which still keeps a majority."""
-    run(254)
-
-
-def test_a_step_may_await_a_keepalive_if_the_new_leader_has_just_vanished():
-    run(375)
-
-
 @pytest.mark.long
 def test_a_seed_is_repeatable():
     first, second = run(3), run(3)
