@@ -214,6 +214,8 @@ class Operators:
         declared = described.spec.optimizer.learning_rate
         first_step, rate = max(dict(described.rates).items(), default=(0, declared))
         self._ledger.rates.report(rate / declared, first_step)
+        if not self._ledger.rates.are_settled():
+            self._stage.waive("the reported rate, because a call that has timed out may still change it")
 
     def edit_row(self, source: random.Random) -> None:
         keys = [key for key in (*ROWS_TO_DELETE, *ROWS_TO_WRITE) if key not in self._ledger.edited]

@@ -41,13 +41,17 @@ class Rates:
             earlier.until_step = min(earlier.until_step, first_step)
 
     def report(self, factor: float, first_step: int) -> None:
-        """Note the factor that the servers report while no call is in progress. All later pushes must get it."""
+        """Note the factor that the servers report while no call is in progress. All later pushes must get it.
+
+        A call that has timed out may still take effect, because the servers report only changes whose step is final.
+        """
         possible = {setting.factor for setting in self._settings if setting.until_step == math.inf}
         if factor not in possible:
             raise Violated(f"rates: the model reports {factor:g} times its declared rates, not {sorted(possible)}")
-        for setting in self._settings:
-            setting.is_settled = True
         self.confirm(self.begin(factor), first_step)
+
+    def are_settled(self) -> bool:
+        return all(setting.is_settled for setting in self._settings)
 
     def limits(self) -> dict[Setting, float]:
         """Return what is certain now, for `restored`."""
