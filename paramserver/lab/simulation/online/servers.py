@@ -21,28 +21,22 @@ class Servers:
         """The machine and the end of each fault."""
         self.last_began_s = 0.0
         """When the newest fault began."""
-        self._has_lost_data = False
-        """Whether a server has lost data since the cluster was last seen healthy."""
+        self._lost_data: Machine | None = None
+        """The server that has lost data last. It counts as impaired, because later faults can stop its recovery."""
 
     def are_calm(self) -> bool:
         return all(end_s < self._stage.now_s for _, end_s in self._faults)
 
     def had_one_fault_at_most(self, since_s: float) -> bool:
         """Return whether two of each group's three replicas have been sound since that time."""
-        self._note_lost_entries()
         impaired = {machine for machine, end_s in self._faults if end_s + RECOVERY_S > since_s}
+        if self._lost_data is not None:
+            impaired.add(self._lost_data)
         return len(impaired) <= (1 if len(self._world.nodes) >= FOUNDERS else 0)
 
     def was_sound(self, machine: Machine, since_s: float) -> bool:
-        self._note_lost_entries()
-        return all(end_s + RECOVERY_S < since_s for one, end_s in self._faults if one is machine)
-
-    def _note_lost_entries(self) -> None:
-        """Prolong the fault of each server that has lost entries, and that no leader has resynchronized yet (W7)."""
-        for machine in self._world.nodes.values():
-            cores = (handle.status().core for handle in machine.handles.values())
-            if any(core is not None and core.forgetful for core in cores):
-                self._faults.append((machine, self._stage.now_s))
+        ends_s = (end_s for one, end_s in self._faults if one is machine)
+        return machine is not self._lost_data and all(end_s + RECOVERY_S < since_s for end_s in ends_s)
 
     def _victim(self, source: random.Random) -> Machine | None:
         """Choose a server without a fault. Half of the time, it is the leader of a data group."""
@@ -73,13 +67,13 @@ class Servers:
         self._impair(machine, "is cut off from its peers", seconds, lambda: network.heal(links))
         network.cut(links)
 
-    def _may_lose_data(self) -> bool:
+    def _may_lose_data(self, machine: Machine) -> bool:
         """Allow one server to lose data. Allow the next only after the cluster has restored all its replicas."""
         if len(self._world.nodes) < FOUNDERS:
             return False
-        if self._has_lost_data and (not self.are_calm() or self._fleet.health().problems):
+        if self._lost_data is not None and (not self.are_calm() or self._fleet.health().problems):
             return False
-        self._has_lost_data = True
+        self._lost_data = machine
         return True
 
     # --- events
@@ -91,7 +85,7 @@ class Servers:
 
     def cut_power(self, source: random.Random) -> None:
         machine = self._victim(source)
-        if machine and (not self._stage.story.is_replicated or self._may_lose_data()):
+        if machine and (not self._stage.story.is_replicated or self._may_lose_data(machine)):
             self._impair(machine, "loses power", source.choice((0.05, 0.05, 0.6, 1.5)), machine.start)
             machine.cut_power("the story")
             if source.random() < 0.3:  # Clients then meet the server before it has recovered what it lost.
@@ -101,7 +95,7 @@ class Servers:
 
     def wipe_disk(self, source: random.Random) -> None:
         machine = self._victim(source)
-        if machine and self._may_lose_data():
+        if machine and self._may_lose_data(machine):
             self._impair(machine, "loses its disk, and stays down", source.choice((0.05, 0.6)), machine.start)
             machine.kill("the story")
             machine.mount()
