@@ -2,6 +2,7 @@
 
 import fcntl
 import hashlib
+import re
 import tarfile
 from pathlib import Path
 
@@ -14,6 +15,13 @@ def unpack(archive, directory):
         # Filters exist from Python 3.11.4, and Debian 12 has 3.11.2.
         stored.extraction_filter = getattr(tarfile, "data_filter", None)
         stored.extractall(directory)
+
+
+def previous_release():
+    """Return the commit of the changelog's second section. The first section describes the code under test."""
+    sections = re.split(r"^## ", (HERE.parents[1] / "CHANGELOG.md").read_text(), flags=re.MULTILINE)[1:]
+    (commit,) = re.findall(r"^Commit `(\w+)`", sections[1], re.MULTILINE)
+    return commit
 
 
 def environment_of(commit):
