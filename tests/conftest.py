@@ -87,6 +87,9 @@ def pytest_configure(config: pytest.Config) -> None:
         raise pytest.UsageError(error.args[0]) from None
     # Patch before the test files are imported, so that `from ... import` gives them the mutated function.
     mutation.install(patch)
+    if mutation.in_subprocesses:
+        patch.setenv(catalogue.VARIABLE, name)
+        patch.setenv("PYTHONPATH", f"{catalogue.FOLDER / 'startup'}:{config.rootpath}", prepend=os.pathsep)
 
 
 @pytest.fixture(scope="session", autouse=True)

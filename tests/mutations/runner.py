@@ -33,7 +33,7 @@ class Verdict:
 
     mutation: Mutation
     caught_by: str
-    """The test that failed first; empty when none did."""
+    """The tests that failed, or "" if the mutation was missed."""
     seconds: float
     output: str
 
@@ -84,17 +84,25 @@ def pytest_run(
                     raise
 
 
-def judge(mutation: Mutation, python: str = "") -> Verdict:
-    """Run the mutation's tests. Only a test failure counts as caught; a collection or setup error does not."""
-    began = time.monotonic()
+def first_failure(mutation: Mutation, tests: Sequence[str], python: str) -> tuple[str, str]:
+    """Return the first test that fails with the bug, or "", and pytest's output. A setup error is no failure."""
     try:
-        result = pytest_run(
-            mutation.caught_by, "-x", "--mutation", mutation.name, seconds=MUTATION_S_MAX, python=python
-        )
+        result = pytest_run(tests, "-x", "--mutation", mutation.name, seconds=MUTATION_S_MAX, python=python)
     except subprocess.TimeoutExpired as error:
-        return Verdict(mutation, "", time.monotonic() - began, f"timed out after {MUTATION_S_MAX} s\n{error.output}")
+        return "", f"timed out after {MUTATION_S_MAX} s\n{error.output}"
     failed = _FAILED.search(result.stdout) if result.returncode == 1 else None
-    return Verdict(mutation, failed.group(1) if failed else "", time.monotonic() - began, result.stdout)
+    return failed.group(1) if failed else "", result.stdout
+
+
+def judge(mutation: Mutation, python: str = "") -> Verdict:
+    """Run the mutation's tests. It is caught only if all of its `required_failures` occur."""
+    began, failures = time.monotonic(), []
+    for tests in mutation.required_failures():
+        failure, output = first_failure(mutation, tests, python)
+        if not failure:
+            return Verdict(mutation, "", time.monotonic() - began, f"not caught by {' '.join(tests)}\n{output}")
+        failures.append(failure)
+    return Verdict(mutation, ", ".join(failures), time.monotonic() - began, output)
 
 
 def named_tests(mutations: Sequence[Mutation]) -> list[str]:

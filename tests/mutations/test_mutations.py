@@ -2,10 +2,11 @@
 
 import re
 import sys
+from dataclasses import replace
 
 import pytest
 
-from tests.mutations import catalogue
+from tests.mutations import catalogue, runner
 from tests.mutations.catalogue import Mutation
 from tests.mutations.hazards import KNOWN_BUGS, NOT_YET
 from tests.mutations.runner import judge, named_tests, pytest_run, python_for
@@ -39,9 +40,19 @@ def test_named_tests_exist() -> None:
     assert [one.name for one in CORE if not any(test in result.stdout for test in one.caught_by)] == []
 
 
+def test_a_cited_test_must_fail_itself(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only the second of a mutation's tests fails. That suffices until the guarantees cite the first."""
+    passing, failing = "tests/test_a.py::test_passes[one/two]", "tests/test_a.py::test_fails"
+    mutation = replace(MUTATIONS[0], caught_by=(passing, failing))
+    monkeypatch.setattr(runner, "first_failure", lambda _, tests, python: (failing if failing in tests else "", ""))
+    assert judge(mutation).caught_by == failing
+    monkeypatch.setattr(catalogue, "cited_by_guarantees", lambda: {"test_a.py::test_passes", "test_a.py::test_fails"})
+    assert not judge(mutation).caught_by
+
+
 @pytest.mark.timeout(200)
 @pytest.mark.parametrize("mutation", rotated(CORE, PER_COMMIT)[:PER_COMMIT], ids=lambda mutation: mutation.name)
 def test_mutation_is_caught(mutation: Mutation) -> None:
-    """With the bug installed, at least one test in the mutation's `CAUGHT_BY` list fails."""
+    """With the bug installed, the tests that the guarantees cite fail, or else any test in `CAUGHT_BY` does."""
     verdict = judge(mutation)
     assert verdict.caught_by, verdict.output

@@ -77,6 +77,7 @@ def run(request: dict[str, Any], descriptors: list[int]) -> None:
     for descriptor in (nothing, *descriptors):
         os.close(descriptor)
     os.environ.update(request["environment"])
+    runpy.run_module("tests.mutations.startup.sitecustomize")  # A new interpreter would run it too.
     sys.argv = request["words"]
     runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import multiprocessing
 import os
+import runpy
 import subprocess
 import traceback
 from datetime import timedelta
@@ -41,6 +42,7 @@ def own_group(layout):
 
 
 def _serve(rank, size, store):
+    runpy.run_module("tests.mutations.startup.sitecustomize")  # A fork has not run it with its own environment.
     pipe = Connection(os.dup(0))
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     if devices.CUDA:
