@@ -97,3 +97,11 @@ def test_every_guarantee_names_its_tests() -> None:
         cells = re.findall(r"^\| .+ \| (.*) \|$", text, re.MULTILINE)
         assert len(cells) > 1
         assert {one for cell in cells for one in cell.split(", ") if not _NAMED.fullmatch(one)} <= allowed
+
+
+def test_every_test_of_a_guarantee_has_a_mutation() -> None:
+    """To add a promise, write a bug that breaks it. The runner of mutations then requires this very test to fail."""
+    with_mutation = {catalogue.citation(test) for mutation in catalogue.load_all() for test in mutation.caught_by}
+    cited = catalogue.cited_by_guarantees()
+    assert cited
+    assert sorted(cited - with_mutation) == []

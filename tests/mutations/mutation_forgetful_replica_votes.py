@@ -8,6 +8,7 @@ CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_rejoin.py::test_forgetful_replica_does_not_vote",
     "tests/unit/consensus/core/test_core_rejoin.py::test_committed_entry_survives_loss_of_one_of_two_copies",
     "tests/unit/consensus/core/test_core_random.py::test_random_faults_preserve_safety",
+    "tests/unit/consensus/runtime/test_runtime_corruption.py::test_forgetful_majority_stalls_until_operator_accepts_loss",
 ]
 
 

@@ -13,6 +13,7 @@ HAZARD = "10: the leader commits without a quorum"
 CAUGHT_BY = [
     "tests/unit/consensus/core/test_core_replication.py::test_late_acknowledgement_of_an_earlier_term_does_not_count",
     "tests/unit/consensus/core/test_core_replication.py::test_learner_receives_entries_but_does_not_count_for_commit",
+    "tests/simulation/api/test_api_without_majority.py::test_a_push_fails_at_its_timeout_and_completes_once_the_majority_returns",
 ]
 
 

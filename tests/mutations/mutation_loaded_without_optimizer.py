@@ -10,7 +10,9 @@ HAZARD = "37: a loaded model has the checkpoint's weights but the initial optimi
 CAUGHT_BY = [
     "tests/unit/server/shard/machine/test_shard_loading.py::test_training_from_a_checkpoint_is_bit_identical",
     "tests/simulation/test_simulation_checkpoints.py::test_each_generation_resumes_exactly_from_its_checkpoint",
+    "tests/process/test_process_backup.py::test_a_backup_under_load_is_restored_into_a_new_cluster",
 ]
+IN_SUBPROCESSES = True
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

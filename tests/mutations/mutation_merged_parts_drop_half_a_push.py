@@ -9,7 +9,10 @@ from paramserver.worker.checkpoint import load
 
 NAME = "merged_parts_drop_half_a_push"
 HAZARD = "39: a restore into fewer servers loses a part of a push (Y2)"
-CAUGHT_BY = ["tests/simulation/test_simulation_restores.py::test_half_of_a_repeated_push_survives_a_second_load"]
+CAUGHT_BY = [
+    "tests/simulation/test_simulation_restores.py::test_half_of_a_repeated_push_survives_a_second_load",
+    "tests/simulation/test_simulation_restores.py::test_verified_backups_are_restored_into_one_and_five_servers",
+]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

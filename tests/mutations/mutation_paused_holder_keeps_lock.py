@@ -8,8 +8,9 @@ NAME = "paused_holder_keeps_lock"
 HAZARD = "33: a paused holder still believes that it has the lock (L2)"
 CAUGHT_BY = [
     "tests/unit/worker/test_worker_lock_claim.py::test_a_few_slow_renewals_only_delay_the_lock",
-    "tests/simulation/test_simulation_locks.py::test_locks_exclude_and_barriers_wait_under_faults",
+    "tests/process/test_process_locks.py::test_holder_paused_past_lease_gets_lock_lost",
 ]
+IN_SUBPROCESSES = True
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,8 @@ from paramserver.worker.api.streams import stored
 NAME = "stream_ignores_pending_offsets"
 HAZARD = "31: the events of an interrupted batch count twice (S28)"
 CAUGHT_BY = [
-    "tests/simulation/api/test_api_streams.py::test_an_interrupted_batch_is_repeated_although_more_events_have_arrived"
+    "tests/simulation/api/test_api_streams.py::test_an_interrupted_batch_is_repeated_although_more_events_have_arrived",
+    "tests/simulation/api/test_api_stream_resizing.py::test_each_event_counts_once_through_random_faults",
 ]
 
 

@@ -96,6 +96,7 @@ def test_a_killed_worker_takes_its_rank_back(cluster: Cluster, training: Trainin
     training.until(STEPS // 3)
     cluster.workers[1].kill()
     cluster.workers[1].start()
+    training.until(2 * STEPS // 3)
     training.finish()
 
 

@@ -54,6 +54,7 @@ class Moving:
         """Check that the cluster has recorded the current addresses and serves the model."""
 
         def on_record() -> bool:
+            assert [server.last_words() for server in self.running.values() if not server.running] == []
             responses = ask_all(list(self.at.values()))
             return set(range(4)) <= leaders(responses).keys() and self.recorded() == self.at
 

@@ -240,9 +240,10 @@ def test_wiped_node_cannot_rejoin_under_old_id(tmp_path: Path) -> None:
         cluster.servers[2].start()
         server = cluster.servers[2]
         command = f"paramserver node replace 2 2={cluster.addresses[2]}"
-        cluster.wait_for(lambda: f"admitted to the cluster; run: {command}" in server.output(), "the repair hint", 30)
-        assert "it was wiped or replaced" in server.output()
+        hint = f"admitted to the cluster; run: {command}"
+        cluster.wait_for(lambda: hint in server.output() or "ready" in server.output(), "the repair hint", 30)
         assert "ready" not in server.output()
+        assert "it was wiped or replaced" in server.output()
         assert "Traceback" not in server.output(), server.output()
         assert server.terminate() == 0
         responses = status.named(

@@ -78,7 +78,15 @@ class Training:
 
     def until(self, step: int) -> None:
         self._gate.allow(step + AHEAD)
-        self._cluster.wait_for(lambda: self.completed() >= step, f"step {step}", RUN_TIMEOUT_S)
+
+        def is_reached() -> bool:
+            failed = [worker for worker in self._cluster.workers.values() if (worker.code or 0) > 0]
+            if self.completed() >= step:
+                return True
+            assert not failed, failed[0].last_words()
+            return False
+
+        self._cluster.wait_for(is_reached, f"step {step}", RUN_TIMEOUT_S)
 
     def lose(self, node: int) -> None:
         """Kill a server while steps are in flight, then complete another step without it."""

@@ -12,7 +12,8 @@ from paramserver.admin.requests import Admin, ClusterView
 from paramserver.admin.status import Answer, MemberReport, UnreachableNode
 from paramserver.cli import codes, entry
 from paramserver.cli.cluster import health
-from paramserver.server.observe.redundancy import groups_needing
+from paramserver.server.observe.node_status import PaceReport, PeerReport
+from paramserver.server.observe.redundancy import LAG_S_MAX, groups_needing
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.unit.cli import scripted_admin
 from tests.unit.cli.status_helpers import GROUP, NODE, healthy_nodes
@@ -83,6 +84,21 @@ def test_health_fails_without_writes_and_strict_fails_on_a_warning(
     monkeypatch.setattr(health, "poll_nodes", lambda *_: (responses, VIEW))
     for flags, code in (((), plain), (("--strict",), strict), (("--without", "2"), strict)):
         assert entry.dispatch(["health", "--servers", "a:1", *flags]) == code
+
+
+@pytest.mark.parametrize("flags", [("--strict",), ("--without", "2")], ids=" ".join)
+def test_a_lagging_voter_fails_the_checks_that_need_it(flags, monkeypatch, capsys):
+    """The leader reports how many seconds node 3 is behind. The cluster accepts writes in either case."""
+
+    def exit_codes(lag_seconds):
+        leader, *followers = healthy_nodes()
+        pace = PaceReport(peers=(PeerReport(3, lag_seconds=lag_seconds),))
+        monkeypatch.setattr(health, "poll_nodes", lambda *_: ([replace(leader, pace=pace), *followers], VIEW))
+        return [entry.dispatch(["health", "--servers", "a:1", *words]) for words in ((), flags)]
+
+    assert exit_codes(LAG_S_MAX) == [codes.OK, codes.OK]
+    assert exit_codes(LAG_S_MAX + 1) == [codes.OK, codes.CHECK_FAILED]
+    assert "node 3 is far behind" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(("node", "code"), [(3, codes.OK), (4, codes.OK), (9, codes.USAGE)])

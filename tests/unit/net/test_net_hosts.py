@@ -116,9 +116,15 @@ def test_a_command_resolves_a_name_once_until_the_result_is_old(monkeypatch: pyt
 
 @pytest.fixture
 def silent_dns(monkeypatch: pytest.MonkeyPatch) -> Iterator[Mock]:
-    """No lookup returns before the test ends. The tests use `localhost`, which gRPC would resolve without a query."""
+    """A lookup returns after 20 s or the test. The tests use `localhost`, which gRPC would resolve without a query."""
     ended = threading.Event()
-    monkeypatch.setattr(socket, "getaddrinfo", lookups := Mock(side_effect=lambda *_, **__: ended.wait() and []))
+
+    def look_up(*_: object, **__: object) -> list[object]:
+        ended.wait(20)
+        raise socket.gaierror(socket.EAI_AGAIN, "try again")
+
+    lookups = Mock(side_effect=look_up)
+    monkeypatch.setattr(socket, "getaddrinfo", lookups)
     yield lookups
     ended.set()
 

@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncGenerator
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -182,6 +183,22 @@ def test_server_list_that_mixes_two_clusters_is_rejected(own_first: bool) -> Non
         client_of(cluster, taken, servers=servers if own_first else servers[::-1])
     assert f"{own} to 000102030405" in str(raised.value)
     assert f"{foreign} to 0f0e0d0c0b0a" in str(raised.value)
+
+
+@pytest.mark.parametrize("lists_own_server", [True, False])
+def test_a_session_file_leads_past_a_stale_address_to_its_cluster(lists_own_server: bool, tmp_path: Path) -> None:
+    """A worker restarts with a list in which a recreated cluster responds. The file has its own cluster's addresses."""
+    cluster, stale = FakeCluster(), "elsewhere:7000"
+    own = list(cluster.addresses.values())
+    descriptions = dict.fromkeys(own, described(CLUSTER, *own, folders=10))
+    descriptions[stale] = described(CLUSTER, stale, folders=20)
+    network: Any = partial(SharedNetwork, cluster, descriptions, Counter())
+    with connect(own, network=network, session_file=tmp_path / "session") as client:
+        model_of(client).push_pull(gradients(0)).result()
+    servers = [stale, own[0]] if lists_own_server else [stale]
+    with connect(servers, network=network, session_file=tmp_path / "session") as client:
+        assert client.nodes == cluster.addresses
+        assert model_of(client).step == 1
 
 
 @pytest.mark.parametrize("own_first", [True, False])

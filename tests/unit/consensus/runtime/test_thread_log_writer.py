@@ -105,6 +105,22 @@ def test_queued_appends_share_one_write_and_sync() -> None:
     assert log.closed
 
 
+def test_an_append_is_reported_only_after_its_sync() -> None:
+    """The simulator has its own log writer, so its power cuts do not check this order (W8 durability)."""
+    log, loop = Log(), Loop()
+
+    def post(call: Callable[[], None]) -> None:
+        log.calls.append("report")
+        loop.post(call)
+
+    writer = ThreadLogWriter(log, post, idle_ms=NEVER_MS)
+    for _ in range(2):  # The second append has no new term, which is always synced.
+        writer.submit(append(1, 100), lambda: None)
+        loop.wait(1)
+    assert writer.close()
+    assert log.calls[:6] == [[1], "sync", "report"] * 2
+
+
 def test_deferred_sync_completes_entries_early_but_not_new_terms() -> None:
     """With durability `replicated`, entries complete before their sync, and the byte limit then forces one. A new
     term or a cleared forgetful flag is always synced first (W8 durability).

@@ -5,6 +5,7 @@ crash. A marker file named `life` lets the next start distinguish the two.
 """
 
 import random
+from pathlib import Path
 
 import pytest
 
@@ -166,10 +167,9 @@ def test_unknown_boot_id_counts_as_reboot(monkeypatch: pytest.MonkeyPatch) -> No
     assert recovery.groups[1].forgetful
 
 
-def test_os_boot_id_is_nonempty_and_stable() -> None:
-    boot = OsFileSystem().boot_id()
-    assert boot
-    assert boot == OsFileSystem().boot_id()
+def test_os_boot_id_is_the_kernels() -> None:
+    """Only that ID stays the same when a process restarts, and changes when the machine does."""
+    assert OsFileSystem().boot_id() == Path("/proc/sys/kernel/random/boot_id").read_text().strip()
 
 
 @pytest.mark.parametrize("fault", ["power cut", "power cut, torn", "error", "full disk"])

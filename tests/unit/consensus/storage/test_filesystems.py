@@ -6,6 +6,7 @@ import random
 import threading
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import ANY, Mock
 
 import pytest
 
@@ -61,6 +62,17 @@ def test_basic_file_and_directory_operations(directory: tuple[FileSystem, str]) 
     with pytest.raises(FileNotFoundError):
         disk.unlink(f"{base}/y")
     assert not disk.exists(f"{base}/y")
+
+
+@pytest.mark.parametrize("disk", [OsFileSystem(), DirectFileSystem()], ids=["buffered", "direct"])
+def test_preallocation_takes_real_space(disk: OsFileSystem, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The log's reserve for a full disk is worthless as a sparse file, which the in-memory file system cannot show."""
+    allocate = Mock(wraps=os.posix_fallocate)
+    monkeypatch.setattr(os, "posix_fallocate", allocate)
+    file = disk.open(str(tmp_path / "reserve"), create=True)
+    file.preallocate(1 << 16, fill=False)
+    file.close()
+    allocate.assert_called_once_with(ANY, 0, 1 << 16)
 
 
 def test_pwrite_accepts_more_buffers_than_one_system_call(directory: tuple[FileSystem, str]) -> None:
