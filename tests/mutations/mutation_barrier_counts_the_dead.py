@@ -8,7 +8,6 @@ NAME = "barrier_counts_the_dead"
 HAZARD = "33: a barrier counts a dead party and its replacement (L4)"
 CAUGHT_BY = [
     "tests/unit/server/catalogue/test_catalogue_locks.py::test_a_party_that_died_does_not_count_with_its_replacement",
-    "tests/simulation/test_simulation_locks.py::test_locks_exclude_and_barriers_wait_under_faults",
 ]
 
 

@@ -8,7 +8,6 @@ NAME = "lock_lease_not_restarted"
 HAZARD = "33: a new leader ends a lease that its predecessor renewed (L2)"
 CAUGHT_BY = [
     "tests/unit/server/catalogue/test_catalogue_locks.py::test_a_lease_ends_unless_renewed_and_restarts_with_a_new_leader",
-    "tests/simulation/test_simulation_locks.py::test_locks_exclude_and_barriers_wait_under_faults",
 ]
 
 

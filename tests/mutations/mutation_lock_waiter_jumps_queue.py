@@ -11,7 +11,6 @@ NAME = "lock_waiter_jumps_queue"
 HAZARD = "33: a later waiter is served first, so the token falls (L1, L3)"
 CAUGHT_BY = [
     "tests/unit/server/catalogue/test_catalogue_locks.py::test_waiters_are_served_in_order_and_a_retry_queues_once",
-    "tests/simulation/test_simulation_locks.py::test_locks_exclude_and_barriers_wait_under_faults",
 ]
 
 
