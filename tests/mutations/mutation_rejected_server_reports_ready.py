@@ -2,19 +2,18 @@
 
 import pytest
 
-from paramserver.server.membership import states
-from paramserver.server.membership.states import Action, State
+from paramserver.server.membership.startup import Startup
+from paramserver.server.membership.states import Handshakes, State
 
 NAME = "rejected_server_reports_ready"
-HAZARD = "23: a server that its peers reject reports that it is ready"
-CAUGHT_BY = ["tests/unit/server/test_server_states.py::test_a_rejected_server_is_not_ready"]
+HAZARD = "23: a server with a replaced directory reports that it is ready"
+CAUGHT_BY = [
+    "tests/simulation/test_simulation_healing.py::test_a_server_is_not_ready_while_its_peers_reject_its_replaced_directory"
+]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    decide = states.decide
-
-    def without_waiting(state, found):
-        action = decide(state, found)
-        return Action.ANNOUNCE if (state, action) == (State.STARTED, Action.WAIT) else action
-
-    monkeypatch.setattr(states, "decide", without_waiting)
+    handshakes = Startup._handshakes
+    monkeypatch.setattr(
+        Startup, "_handshakes", lambda self: Handshakes.ACCEPTED if self.state is State.STARTED else handshakes(self)
+    )

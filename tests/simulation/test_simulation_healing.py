@@ -3,9 +3,15 @@
 Training continues in every run, and stays bit-identical to the reference run.
 """
 
+import asyncio
+
 import pytest
 
-from tests.simulation.scripted_faults import SCRIPTS
+from paramserver.lab.simulation.unattended.load import ProgramLoad
+from paramserver.lab.simulation.unattended.programs import sleep
+from paramserver.lab.simulation.unattended.scenario import draw_unattended_case
+from paramserver.server.membership.standing import Standing
+from tests.simulation.scripted_faults import SCRIPTS, servers
 from tests.simulation.seeds import run_until
 
 
@@ -24,3 +30,24 @@ def test_script(name):
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_script_with_other_timing(name, seed):
     check(name, seed)
+
+
+def test_a_server_is_not_ready_while_its_peers_reject_its_replaced_directory(monkeypatch):
+    """An old volume returns. Its server cannot consult the metadata group, so it does not set the volume aside."""
+
+    class OldVolume(ProgramLoad):
+        def main(self):
+            machine, *_ = self.world.servers()
+            machine.kill("its volume is lost")
+            volume = machine.mount()
+            machine.start()
+            self.fleet.settle()
+            machine.kill("its old volume returns")
+            machine.mount(volume)
+            monkeypatch.setattr(Standing, "run", lambda _: asyncio.Event().wait())
+            machine.start()
+            sleep(5)
+            assert machine.server.transport.introductions.refusals
+            assert not machine.server.is_ready
+
+    OldVolume(draw_unattended_case(0, nodes=3), servers(3), founders=3).run().raise_if_failed()
