@@ -7,6 +7,7 @@ import logging
 
 import pytest
 
+from paramserver.common.errors import disk_full
 from paramserver.consensus.core.interface import MembershipChange
 from paramserver.consensus.runtime.policies.disk_budget import DiskBudget, volume_bytes_min
 from tests.simulation.saturation import MB, SECOND, Job
@@ -164,6 +165,11 @@ def test_training_continues_in_the_space_that_other_files_have_left(seed):
     for node in job.nodes.values():
         node.filesystem.volume_bytes = node.filesystem.used_bytes()
     job.steps(30, within_s=15)
+
+
+def test_a_worker_retries_a_full_log_within_half_a_second():
+    """On a small volume, the log is often full only until a snapshot is complete. A long delay would stall the job."""
+    assert 0 < disk_full(group=1).retry_after_ms <= 500
 
 
 def test_deleting_the_model_frees_volumes_that_other_files_filled_during_a_step():
