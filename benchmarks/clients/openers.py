@@ -6,12 +6,9 @@ Each system's library is imported only by its own opener, because the systems ru
 from __future__ import annotations
 
 import os
-import subprocess
-import sys
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -113,40 +110,12 @@ class TorchRpc(Opener):
 
     def __init__(self, address: str) -> None:
         super().__init__(address)
-        serve = f"from {__name__} import serve_rpc; serve_rpc({address!r})"
-        self.server_pids = [subprocess.Popen([sys.executable, "-c", serve], stdout=sys.stderr).pid]
-        self._rpc = _join_rpc(1, address)
+        from benchmarks.peers.torch_rpc_node import Client
+
+        self._client = Client(address, 0)
 
     def prepare(self, point: Point) -> Callable[[int], Operation]:
-        return lambda _: on_store(lambda *request: self._rpc.rpc_sync("0", _call_store, request), point)
-
-
-def _join_rpc(rank: int, port: str) -> Any:
-    from torch.distributed import rpc
-
-    os.environ.update(TP_SOCKET_IFNAME="lo", GLOO_SOCKET_IFNAME="lo")
-    options = rpc.TensorPipeRpcBackendOptions(
-        init_method=f"tcp://127.0.0.1:{port}", _transports=["uv"], _channels=["basic"]
-    )
-    rpc.init_rpc(str(rank), rank=rank, world_size=2, rpc_backend_options=options)
-    return rpc
-
-
-_store = cache(Store)
-
-
-def _call_store(method: str, *arguments: Any) -> Any:
-    return getattr(_store(), method)(*arguments)
-
-
-def serve_rpc(port: str) -> None:
-    """Serve torch RPC until the parent process exits."""
-    parent = os.getppid()
-    _store()
-    _join_rpc(0, port)
-    while os.getppid() == parent:
-        time.sleep(0.5)
-    os._exit(0)
+        return lambda _: on_store(self._client.call, point)
 
 
 OPENERS: dict[str, type[Opener]] = {"ours": Ours, "floor": Floor, "redis": Redis, "ray": Ray, "rpc": TorchRpc}

@@ -6,8 +6,8 @@ import json
 import subprocess
 import sys
 import time
-from abc import abstractmethod
-from collections.abc import Iterable, Sequence
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -17,12 +17,12 @@ import numpy as np
 from benchmarks.clients.workload import OF_PEERS, Point
 from benchmarks.common import secured
 from benchmarks.common.results import ROOT, rounded
-from benchmarks.peers import ray, redis
-from benchmarks.peers.environment import Unavailable, interpreter, version
+from benchmarks.peers import ray, redis, torch_rpc
+from benchmarks.peers.environment import Unavailable
+from benchmarks.peers.launcher import Launcher
 from benchmarks.peers.processes import Processes, SystemFailed
 from paramserver.admin import status
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.processes.ports import ReservedPorts
 
 LEASE_MS = 600_000
 """A system is paused while the others run, and its workers must keep their ranks meanwhile."""
@@ -33,7 +33,7 @@ def cpu_ms(pids: Iterable[int]) -> np.ndarray:
     return np.array([time.clock_gettime(~pid << 3 | 2) * 1e3 for pid in pids])
 
 
-class System(Processes):
+class System(Processes, ABC):
     """The servers of one system, and `processes` client processes that run with the command prefix `python`."""
 
     opener = ""
@@ -46,7 +46,6 @@ class System(Processes):
         self.environment: dict[str, str] = {}
         self.versions: dict[str, str] = {}
         self.server_pids: list[int] = []
-        self._ports = ReservedPorts(3)
         self._drivers: list[subprocess.Popen[str]] = []
 
     @abstractmethod
@@ -54,7 +53,7 @@ class System(Processes):
         """Start the servers, and return the address for the system's `Opener`."""
 
     def runs(self, point: Point) -> bool:
-        return point.workload in OF_PEERS
+        return point.workload in OF_PEERS and point.models == 1
 
     def terms(self) -> int:
         """Return a number that grows with each election."""
@@ -71,7 +70,6 @@ class System(Processes):
 
     def close(self) -> None:
         super().close()
-        self._ports.close()
         for driver in self._drivers:
             driver.kill()
             driver.communicate()
@@ -195,39 +193,40 @@ class Floor(System):
     opener = "floor"
 
     def start_servers(self) -> str:
-        leader, *followers = self._ports.numbers
+        leader, *followers = self.ports(3)
         command = [sys.executable, "-m", "benchmarks.clients.floor", self.folder]
         for ports in ([leader, *followers], followers[:1], followers[1:]):
             self.server_pids.append(self.child(f"server {ports[0]}", [*command, *ports]).pid)
         return str(leader)
 
 
-class Redis(System):
-    opener = "redis"
+class Peer(System):
+    """Another system, whose servers `launcher` starts with the keyword arguments `settings`."""
+
+    launcher: type[Launcher]
+    settings: Mapping[str, Any] = {}
 
     def start_servers(self) -> str:
-        self.python, self.versions = [interpreter("redis")], redis.versions()
-        flags = ("--appendonly", "yes", "--appendfsync", "always", "--auto-aof-rewrite-percentage", "0")
-        servers = redis.start(self._ports.numbers, flags, self.folder, self.child, self.wait)
-        self.server_pids = [server.pid for server in servers.values()]
-        return str(self._ports.numbers[0])
+        self.versions, self.python = self.launcher.versions(), self.launcher.python()
+        launched = self.launcher(self, self.processes, **self.settings)
+        self.server_pids = [server.pid for server in launched.servers]
+        return launched.address
 
 
-class TorchRpc(System):
-    opener, processes = "rpc", 1
+class Redis(Peer):
+    opener, launcher = "redis", redis.Redis
+    # The default timeout would disconnect the replicas while other systems have their turn.
+    flags = "--appendonly yes --appendfsync always --auto-aof-rewrite-percentage 0 --repl-timeout 3600"
+    settings: Mapping[str, Any] = {"flags": flags.split()}
 
-    def start_servers(self) -> str:
-        self.python, self.versions = [interpreter("torch")], {"torch": version("torch", "torch")}
-        return str(self._ports.numbers[0])
+
+class TorchRpc(Peer):
+    opener, launcher, processes = "rpc", torch_rpc.TorchRpc, 1
+    settings: Mapping[str, Any] = {"serves": "benchmarks.clients.workload:Store"}
 
 
-class Ray(System):
-    opener, processes = "ray", 1
-
-    def start_servers(self) -> str:
-        self.python, self.versions = ray.python(), {"ray": version("ray", "ray")}
-        self.environment = {**ray.ENVIRONMENT, "HOME": str(self.folder)}
-        return str(self.socket_folder())
+class Ray(Peer):
+    opener, launcher, processes = "ray", ray.Ray, 1
 
 
 PEERS: dict[str, type[System]] = {"floor": Floor, "redis": Redis, "rpc": TorchRpc, "ray": Ray}

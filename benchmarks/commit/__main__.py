@@ -29,7 +29,9 @@ from benchmarks.commit.cluster import LoadFailed, Servers, load
 from benchmarks.commit.report import KIB, MIB, Result, Row
 from benchmarks.common import machine, results
 from benchmarks.peers import etcd as peer_etcd
-from benchmarks.peers.environment import Unavailable, interpreter, version
+from benchmarks.peers.environment import Unavailable
+from benchmarks.peers.processes import Processes
+from benchmarks.peers.pysyncobj import PySyncObj
 from paramserver.cli.protocol import PROTOCOLS
 from paramserver.lab.usage import cpu_s
 
@@ -87,33 +89,30 @@ def measured(servers: Servers, mode: str, size: int, inflight: int, seconds: flo
 
 def etcd(directory: Path, options: argparse.Namespace) -> Result:
     try:
-        versions = peer_etcd.versions()
+        versions = peer_etcd.Etcd.versions()
     except Unavailable as install:
         return {"missing": {"etcd": str(install)}}
     rows = []
-    cluster = peer_etcd.Etcd(directory)
-    try:
-        cluster.start()
+    with Processes(malloc=False, parent=directory) as owner:
+        cluster = peer_etcd.Etcd(owner, 1)
         for size, inflight in selected_loads(ETCD_LOADS, options):
-            result = load("etcd", cluster.leader(), size=size, inflight=inflight, seconds=options.seconds)
+            result = load("etcd", cluster.leader_address(), size=size, inflight=inflight, seconds=options.seconds)
             rows.append(row("etcd", "unary", size, inflight, "fsync", result))
-    finally:
-        cluster.stop()
     return {"rows": rows, "peers": versions}
 
 
 def pysyncobj(directory: Path, options: argparse.Namespace) -> Result:
     try:
-        path = interpreter("pysyncobj")
+        versions = PySyncObj.versions()
     except Unavailable as install:
         return {"missing": {"pysyncobj": str(install)}}
     durability = "none; client in the leader's process"
     rows = []
     loads = selected_loads(PYSYNCOBJ_LOADS, options)
     for subset in ([pair for pair in loads if pair[1] == 1], [pair for pair in loads if pair[1] > 1]):
-        for result in peer_pysyncobj.run(directory, path, subset, options.seconds) if subset else ():
+        for result in peer_pysyncobj.run(directory, subset, options.seconds) if subset else ():
             rows.append(row("pysyncobj", "in process", result.pop("size"), result.pop("inflight"), durability, result))
-    return {"rows": rows, "peers": {"pysyncobj": version("pysyncobj", "pysyncobj")}}
+    return {"rows": rows, "peers": versions}
 
 
 def kills(directory: Path, options: argparse.Namespace) -> Result:

@@ -8,7 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from benchmarks.peers.pysyncobj import addresses
+from benchmarks.peers.processes import Processes
+from benchmarks.peers.pysyncobj import PySyncObj
 from paramserver.processes.child import Child
 from paramserver.processes.patience import Patience
 
@@ -17,20 +18,15 @@ POLL_S = 0.1
 READY_TIMEOUT_S = 30.0
 
 
-def run(directory: Path, path: str, loads: Sequence[tuple[int, int]], seconds: float) -> list[dict[str, Any]]:
-    """Run each load on the leader, and return one result per load. `path` is the Python interpreter."""
+def run(directory: Path, loads: Sequence[tuple[int, int]], seconds: float) -> list[dict[str, Any]]:
+    """Run each load on the leader, and return one result per load."""
     wanted = ",".join(f"{size}:{inflight}" for size, inflight in loads)
-    nodes = []
-    for at, (address, others) in enumerate(addresses(3)):
-        command = [path, "-P", str(NODE), address, others, wanted, str(seconds)]
-        nodes.append(Child(f"pysyncobj {at}", command, directory / f"node-{at}.log"))
-    for node in nodes:
-        node.start()
-    try:
-        return _await_results(nodes, READY_TIMEOUT_S + len(loads) * (seconds + 30))
-    finally:
-        for node in nodes:
-            node.kill()
+    with Processes(malloc=False, parent=directory) as owner:
+        addresses = PySyncObj(owner, 3).address.split(",")
+        for address in addresses:
+            others = ",".join(other for other in addresses if other != address)
+            owner.child(f"pysyncobj {address}", [*PySyncObj.python(), "-P", NODE, address, others, wanted, seconds])
+        return _await_results(owner.children, READY_TIMEOUT_S + len(loads) * (seconds + 30))
 
 
 def _await_results(nodes: Sequence[Child], timeout_s: float) -> list[dict[str, Any]]:

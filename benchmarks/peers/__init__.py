@@ -1,1 +1,1 @@
-"""Finds and starts the other systems, for all benchmarks that compare with them."""
+"""Finds and starts the other systems (peers). Each has one `Launcher`, which all benchmarks use."""

@@ -8,21 +8,20 @@ from __future__ import annotations
 
 import shutil
 import subprocess
-import time
-from pathlib import Path
+import sys
 
 import grpc
 
 from benchmarks.peers.environment import Unavailable
+from benchmarks.peers.launcher import Launcher
+from benchmarks.peers.processes import Processes, SystemFailed
 from paramserver.net.channels import open_channel
 from paramserver.processes.child import Child
-from paramserver.processes.ports import ReservedPorts
 
 PUT = "/etcdserverpb.KV/Put"
 STATUS = "/etcdserverpb.Maintenance/Status"
 INSTALL = "apt-get install --no-install-recommends etcd-server"
-START_TIMEOUT_S = 30.0
-POLL_S = 0.05
+MEMBERS = 3
 QUOTA_BYTES = 8 << 30
 """The storage quota. A run with large values would exceed etcd's default of 2 GiB."""
 
@@ -33,12 +32,6 @@ def program() -> str:
     if result is None:
         raise Unavailable(INSTALL)
     return result
-
-
-def versions() -> dict[str, str]:
-    """Return etcd's version. Raises `Unavailable` if it is not installed."""
-    output = subprocess.run([program(), "--version"], capture_output=True, text=True, check=True).stdout
-    return {"etcd": output.split("Version:")[1].split()[0]}
 
 
 def varint(value: int) -> bytes:
@@ -83,58 +76,49 @@ def fields_of(data: bytes) -> dict[int, int | bytes]:
     return result
 
 
-class Etcd:
-    """An etcd cluster on loopback, which stores its data in the given directory."""
+class Etcd(Launcher):
+    """`address` lists the members' client addresses, separated by commas."""
 
-    def __init__(self, directory: Path, members: int = 3) -> None:
-        path = program()
-        self._ports = ReservedPorts(2 * members)
-        numbers = self._ports.numbers
-        names = [f"m{at}" for at in range(members)]
-        peers = {name: f"http://127.0.0.1:{numbers[2 * at]}" for at, name in enumerate(names)}
-        self.addresses = {name: f"127.0.0.1:{numbers[2 * at + 1]}" for at, name in enumerate(names)}
+    def __init__(self, owner: Processes, clients: int) -> None:
+        super().__init__(owner, clients)
+        addresses = [f"127.0.0.1:{port}" for port in owner.ports(2 * MEMBERS)]
+        self._addresses = addresses[:MEMBERS]
+        peers = {f"m{at}": f"http://{address}" for at, address in enumerate(addresses[MEMBERS:])}
         cluster = ",".join(f"{name}={url}" for name, url in peers.items())
-        self.members = {
-            name: Child(
-                f"etcd {name}",
-                [
-                    *(path, "--name", name, "--data-dir", str(directory / name), "--logger", "zap"),
-                    *("--log-level", "error", "--quota-backend-bytes", str(QUOTA_BYTES)),
-                    *("--listen-peer-urls", peers[name], "--initial-advertise-peer-urls", peers[name]),
-                    *("--listen-client-urls", f"http://{self.addresses[name]}"),
-                    *("--advertise-client-urls", f"http://{self.addresses[name]}"),
-                    *("--initial-cluster", cluster, "--initial-cluster-state", "new"),
-                ],
-                directory / f"{name}.log",
-            )
-            for name in names
-        }
+        for name, address in zip(peers, self._addresses, strict=True):
+            command = [
+                *(program(), "--name", name, "--data-dir", owner.folder / name, "--logger", "zap"),
+                *("--log-level", "error", "--quota-backend-bytes", QUOTA_BYTES),
+                *("--listen-peer-urls", peers[name], "--initial-advertise-peer-urls", peers[name]),
+                *("--listen-client-urls", f"http://{address}", "--advertise-client-urls", f"http://{address}"),
+                *("--initial-cluster", cluster, "--initial-cluster-state", "new"),
+            ]
+            self.servers.append(owner.child(f"etcd {name}", command))
+        owner.wait(lambda: self._leader() is not None, "etcd leader")
+        self.address = ",".join(self._addresses)
 
-    def start(self) -> str:
-        """Start the members, wait for an election, and return the leader's address."""
-        # Unlike gRPC, etcd does not set SO_REUSEADDR, so the reserved ports must be released first.
-        self._ports.close()
-        for member in self.members.values():
-            member.start()
-        deadline_s = time.monotonic() + START_TIMEOUT_S
-        while time.monotonic() < deadline_s:
-            leader = self._leader()
-            if leader is not None:
-                return leader
-            for member in self.members.values():
-                if not member.running:
-                    raise SystemExit(f"{member.name} exited with {member.code}: {member.last_words()}")
-            time.sleep(POLL_S)
-        raise SystemExit(f"etcd elected no leader within {START_TIMEOUT_S:g} s")
+    @classmethod
+    def versions(cls) -> dict[str, str]:
+        output = subprocess.run([program(), "--version"], capture_output=True, text=True, check=True).stdout
+        return {"etcd": output.split("Version:")[1].split()[0]}
 
-    def leader(self) -> str:
+    @classmethod
+    def python(cls) -> list[str]:
+        """The client needs only gRPC."""
+        return [sys.executable]
+
+    def leader(self) -> Child:
+        return self.servers[self._addresses.index(self.leader_address())]
+
+    def leader_address(self) -> str:
+        """Return the leader's client address. Raises `SystemFailed` if there is no leader."""
         result = self._leader()
         if result is None:
-            raise SystemExit("etcd has no leader")
+            raise SystemFailed("etcd has no leader")
         return result
 
     def _leader(self) -> str | None:
-        for address in self.addresses.values():
+        for address in self._addresses:
             try:
                 with open_channel(address) as channel:
                     call: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(STATUS)
@@ -146,7 +130,3 @@ class Etcd:
             if isinstance(header, bytes) and leader and fields_of(header).get(2) == leader:
                 return address
         return None
-
-    def stop(self) -> None:
-        for member in self.members.values():
-            member.kill()

@@ -11,7 +11,6 @@ import shutil
 import signal
 import tempfile
 import time
-from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Self
@@ -19,6 +18,7 @@ from typing import Self
 from benchmarks.push_pull.trees import Tree
 from paramserver.processes.child import Child
 from paramserver.processes.patience import Patience
+from paramserver.processes.ports import ReservedPorts
 
 START_TIMEOUT_S = 60.0
 
@@ -27,18 +27,25 @@ class SystemFailed(RuntimeError):
     """A process exited or made no progress in time. The message includes its last output."""
 
 
-class Processes(ABC):
+class Processes:
+    """A temporary directory under `parent`, and the processes that a subclass or a `Launcher` starts."""
+
     name = ""
     poll_s = 0.02
 
-    def __init__(self, *, malloc: bool) -> None:
-        self.folder = Path(tempfile.mkdtemp(prefix="paramserver-bench-"))
+    def __init__(self, *, malloc: bool, parent: Path | None = None) -> None:
+        self.folder = Path(tempfile.mkdtemp(prefix="paramserver-bench-", dir=parent))
         self.tree = Tree(malloc=malloc)
         self.children: list[Child] = []
         self._folders = [self.folder]
 
-    @abstractmethod
-    def start(self) -> None: ...
+    def start(self) -> None:
+        """Called when the `with` block begins. A subclass starts its processes here."""
+
+    def ports(self, count: int) -> tuple[int, ...]:
+        """Return free loopback ports. They are not held, because not every peer binds with SO_REUSEADDR."""
+        with ReservedPorts(count) as ports:
+            return ports.numbers
 
     def socket_folder(self) -> Path:
         """A new directory whose path is short enough for Unix sockets."""
@@ -52,7 +59,7 @@ class Processes(ABC):
         started.start()
         return started
 
-    def check(self) -> None:  # noqa: B027
+    def check(self) -> None:
         """Called during `wait`. A subclass can raise `SystemFailed` here if a process has exited unexpectedly."""
 
     def wait(self, condition: Callable[[], bool], what: str, timeout_s: float = START_TIMEOUT_S) -> None:

@@ -1,12 +1,16 @@
-"""Allocates addresses for a PySyncObj cluster. Each benchmark provides its own node program."""
+"""Prepares a PySyncObj cluster, in which each client process is also a server."""
 
 from __future__ import annotations
 
-from paramserver.processes.ports import ReservedPorts
+from benchmarks.peers.launcher import Launcher
+from benchmarks.peers.processes import Processes
 
 
-def addresses(nodes: int) -> list[tuple[str, str]]:
-    """Return a pair for each node: its own address, and the comma-separated addresses of the others."""
-    with ReservedPorts(nodes) as ports:
-        all_addresses = [f"127.0.0.1:{number}" for number in ports.numbers]
-    return [(own, ",".join(other for other in all_addresses if other != own)) for own in all_addresses]
+class PySyncObj(Launcher):
+    """`address` lists the nodes' addresses in the order of the clients, separated by commas."""
+
+    library = "pysyncobj"
+
+    def __init__(self, owner: Processes, clients: int) -> None:
+        super().__init__(owner, clients)
+        self.address = ",".join(f"127.0.0.1:{port}" for port in owner.ports(clients))

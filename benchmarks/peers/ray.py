@@ -7,16 +7,33 @@ namespace with only loopback.
 from __future__ import annotations
 
 from benchmarks.peers import isolation
-from benchmarks.peers.environment import interpreter
+from benchmarks.peers.launcher import Launcher
+from benchmarks.peers.processes import Processes
 
 ENVIRONMENT = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_DEDUP_LOGS": "0"}
 """Environment variables for the driver process. Ray reads them on import."""
 
 
-def python() -> list[str]:
-    """Return the command of an isolated Python with Ray. Raises `Unavailable` without Ray or without namespaces."""
-    path = interpreter("ray")
-    return [*isolation.prefix(), path]
+class Ray(Launcher):
+    """Ray starts inside the only client process, which calls `start`. `address` is a directory for Ray's sockets."""
+
+    library = "ray"
+
+    def __init__(self, owner: Processes, clients: int) -> None:
+        super().__init__(owner, clients)
+        owner.tree.environment |= {**ENVIRONMENT, "HOME": str(owner.folder)}
+        self.address = str(owner.socket_folder())
+
+    @classmethod
+    def versions(cls) -> dict[str, str]:
+        cls.python()  # Without namespaces, Ray is unavailable.
+        return super().versions()
+
+    @classmethod
+    def python(cls) -> list[str]:
+        """Return the command of an isolated Python with Ray. Raises `Unavailable` without Ray or without namespaces."""
+        interpreter = super().python()
+        return [*isolation.prefix(), *interpreter]
 
 
 def start(cpus: int, store_mb: int, directory: str) -> None:

@@ -1,21 +1,23 @@
-"""Starts a Redis primary with replicas, from Debian's `redis-server` package."""
+"""Starts a Redis primary with replicas and optional Sentinels, from Debian's `redis-server` package."""
 
 from __future__ import annotations
 
 import shutil
 import socket
 import subprocess
-from collections.abc import Callable, Sequence
-from functools import partial
-from pathlib import Path
+from collections.abc import Sequence
 
 from benchmarks.peers.environment import Unavailable, version
+from benchmarks.peers.launcher import Launcher
+from benchmarks.peers.processes import Processes, SystemFailed
 from paramserver.processes.child import Child
 
 INSTALL = "apt-get install --no-install-recommends redis-server"
 START_TIMEOUT_S = 120.0
-IN_MEMORY = ("--appendonly", "no", "--client-output-buffer-limit", "replica 0 0 0")
-"""Flags that disable persistence, and the buffer limit that would disconnect a replica during large writes."""
+PRIMARY = "primary"
+"""The primary's name in the Sentinel configuration."""
+DOWN_AFTER_MS = 5000
+"""How long a Sentinel waits for the primary. Redis's default is 30 s, and its tutorial uses this value."""
 
 
 def program() -> str:
@@ -24,45 +26,6 @@ def program() -> str:
     if result is None:
         raise Unavailable(INSTALL)
     return result
-
-
-def server_version() -> str:
-    """Return the server's version. Raises `Unavailable` if it is not installed."""
-    output = subprocess.run([program(), "--version"], capture_output=True, text=True, check=True).stdout
-    return output.split("v=")[1].split()[0]
-
-
-def versions() -> dict[str, str]:
-    """Return the versions of the server and the client. Raises `Unavailable` if either is not installed."""
-    return {"redis-server": server_version(), "redis-py": version("redis", "redis")}
-
-
-def start(
-    ports: Sequence[int],
-    flags: Sequence[str],
-    directory: Path,
-    launch: Callable[[str, list[str]], Child],
-    wait: Callable[[Callable[[], bool], str, float], object],
-) -> dict[int, Child]:
-    """Start the primary on the first port and replicas on the others. Return them by port once all are connected."""
-    primary, *replicas = ports
-
-    def server(port: int, *extra_flags: str) -> Child:
-        data_dir = directory / f"redis-{port}"
-        data_dir.mkdir()
-        command = [program(), "--port", str(port), "--bind", "127.0.0.1", "--dir", str(data_dir), "--save", ""]
-        return launch(f"redis {port}", [*command, "--repl-diskless-sync-delay", "0", *flags, *extra_flags])
-
-    servers = {primary: server(primary)}
-    wait(partial(responds_with, primary, "PING", "PONG"), "response from the primary", START_TIMEOUT_S)
-    servers |= {port: server(port, "--replicaof", f"127.0.0.1 {primary}") for port in replicas}
-    for port in replicas:
-        wait(
-            partial(responds_with, port, "INFO replication", "master_link_status:up"),
-            "replica connection",
-            START_TIMEOUT_S,
-        )
-    return servers
 
 
 def ask(port: int, command: str) -> str:
@@ -75,6 +38,68 @@ def ask(port: int, command: str) -> str:
         return ""
 
 
-def responds_with(port: int, command: str, *expected: str) -> bool:
-    response = ask(port, command)
-    return all(one in response for one in expected)
+class Redis(Launcher):
+    """`address` is the primary's port, or with Sentinels their ports, separated by commas."""
+
+    library = "redis"
+
+    def __init__(
+        self, owner: Processes, clients: int, *, flags: Sequence[str], replicas: int = 2, sentinels: int = 0
+    ) -> None:
+        super().__init__(owner, clients)
+        ports = owner.ports(1 + replicas + sentinels)
+        self._ports, self._sentinels = ports[: 1 + replicas], ports[1 + replicas :]
+        self._start_servers(flags)
+        self._start_sentinels()
+        self.address = ",".join(map(str, self._sentinels or ports[:1]))
+
+    @classmethod
+    def versions(cls) -> dict[str, str]:
+        output = subprocess.run([program(), "--version"], capture_output=True, text=True, check=True).stdout
+        return {"redis-server": output.split("v=")[1].split()[0], "redis-py": version("redis", "redis")}
+
+    def leader(self) -> Child:
+        if not self._sentinels:
+            return super().leader()
+        response = ask(self._sentinels[0], f"SENTINEL GET-MASTER-ADDR-BY-NAME {PRIMARY}").split("\r\n")
+        for port, server in zip(self._ports, self.servers, strict=True):
+            if str(port) in response:
+                return server
+        raise SystemFailed(f"Sentinel knows no primary: {response}")
+
+    def _start_servers(self, flags: Sequence[str]) -> None:
+        primary, *replicas = self._ports
+        self._start_server(primary, flags)
+        self._await(primary, "PING", "PONG")
+        for port in replicas:
+            self._start_server(port, [*flags, "--replicaof", f"127.0.0.1 {primary}"])
+        for port in replicas:
+            self._await(port, "INFO replication", "master_link_status:up")
+
+    def _start_server(self, port: int, flags: Sequence[str]) -> None:
+        data_dir = self.owner.folder / f"redis-{port}"
+        data_dir.mkdir()
+        command = [program(), "--port", port, "--bind", "127.0.0.1", "--dir", data_dir, "--save", ""]
+        self.servers.append(self.owner.child(f"redis {port}", [*command, "--repl-diskless-sync-delay", "0", *flags]))
+
+    def _start_sentinels(self) -> None:
+        count, replicas = len(self._sentinels), len(self._ports) - 1
+        for port in self._sentinels:
+            path = self.owner.folder / f"sentinel-{port}.conf"
+            path.write_text(
+                f"port {port}\nbind 127.0.0.1\ndir {self.owner.folder}\n"
+                f"sentinel monitor {PRIMARY} 127.0.0.1 {self._ports[0]} {count // 2 + 1}\n"
+                f"sentinel down-after-milliseconds {PRIMARY} {DOWN_AFTER_MS}\n"
+                f"sentinel failover-timeout {PRIMARY} 60000\nsentinel parallel-syncs {PRIMARY} 1\n"
+            )
+            self.owner.child(f"sentinel {port}", [program(), path, "--sentinel"])
+        discovered = (f"num-other-sentinels\r\n$1\r\n{count - 1}\r\n", f"num-slaves\r\n$1\r\n{replicas}\r\n")
+        for port in self._sentinels:
+            self._await(port, f"SENTINEL MASTER {PRIMARY}", *discovered)
+
+    def _await(self, port: int, command: str, *expected: str) -> None:
+        def responds() -> bool:
+            response = ask(port, command)
+            return all(one in response for one in expected)
+
+        self.owner.wait(responds, f"expected response to {command} on port {port}", START_TIMEOUT_S)

@@ -22,10 +22,10 @@ def main() -> None:
     parser.add_argument("--rank", type=int, required=True)
     parser.add_argument("--record", type=Path, required=True)
     parser.add_argument("--stop", type=Path, required=True)
-    parser.add_argument("--sentinels", required=True)
+    parser.add_argument("--address", required=True, help="the Sentinels' ports")
     parser.add_argument("--primary", required=True)
     options = parser.parse_args()
-    addresses = [("127.0.0.1", int(port)) for port in options.sentinels.split(",")]
+    addresses = [("127.0.0.1", int(port)) for port in options.address.split(",")]
     sentinel = Sentinel(addresses, socket_timeout=TIMEOUT_S)
     client = sentinel.master_for(options.primary, socket_timeout=TIMEOUT_S)
     ledger = Ledger(options.record, options.stop)

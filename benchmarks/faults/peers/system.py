@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import sys
-from abc import abstractmethod
-from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 
 from benchmarks.faults.peers import ledger
 from benchmarks.faults.peers.judge import Watched
+from benchmarks.peers.launcher import Launcher
 from benchmarks.peers.processes import Processes
 from paramserver.processes.child import Child
 
@@ -17,8 +16,10 @@ KINDS = (KILL_SERVER, PAUSE_SERVER, KILL_WORKER)
 
 
 class Peer(Processes):
-    """A system under test. Subclasses launch its processes in `start`, and identify its active server."""
+    """A system under test. `launcher` starts its servers, and each worker process runs the module `node`."""
 
+    launcher: type[Launcher]
+    node = ""
     label = ""
     """A one-line description of the configuration."""
     durability = "memory only"
@@ -37,14 +38,22 @@ class Peer(Processes):
 
     # --- Methods for subclasses to override
 
-    @staticmethod
-    @abstractmethod
-    def versions() -> dict[str, str]:
-        """Return the installed versions. Raises `Unavailable` with the install command if the system is missing."""
+    @property
+    def processes(self) -> int:
+        """The number of worker processes."""
+        return self.ranks
 
-    @abstractmethod
+    def settings(self) -> dict[str, Any]:
+        """Return the launcher's keyword arguments."""
+        return {}
+
+    def node_flags(self) -> list[object]:
+        """Return the flags of `node`, besides those that every peer gets."""
+        return []
+
     def server_pid(self) -> int:
         """Return the process ID of the active server."""
+        return self._launched.leader().pid
 
     def worker_pid(self) -> int:
         """Return the process ID of the worker to kill."""
@@ -63,17 +72,25 @@ class Peer(Processes):
 
     # --- processes
 
-    def worker(
-        self, rank: int, module: str, *flags: object, python: str = sys.executable, prefix: Sequence[str] = ()
-    ) -> None:
-        command: list[object] = [*prefix, python, "-m", module, "--rank", rank, "--record", self.record_file(rank)]
-        command += ["--stop", self.stop_file, *flags]
-        self.workers[rank] = self.child(f"worker {rank}", command)
+    @classmethod
+    def versions(cls) -> dict[str, str]:
+        """Return the installed versions. Raises `Unavailable` with the install command if the system is missing."""
+        return cls.launcher.versions()
+
+    def start(self) -> None:
+        self._launched = self.launcher(self, self.processes, **self.settings())
+        program = [*self.launcher.python(), "-m", f"{__package__}.{self.node}", "--address", self._launched.address]
+        for rank in range(self.processes):
+            flags = ["--rank", rank, "--record", self.record_file(rank), "--stop", self.stop_file, *self.node_flags()]
+            self.workers[rank] = self.child(f"worker {rank}", [*program, *flags])
 
 
 class Supervised(Peer):
     """A system whose supervisor restarts the entire job when any process dies, as torchrun does."""
 
-    @abstractmethod
     def restart(self) -> None:
         """Restart the entire job from its checkpoint."""
+        for child in self.children:
+            child.kill()
+        self.children.clear()
+        self.start()

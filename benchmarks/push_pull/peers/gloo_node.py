@@ -21,14 +21,12 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rank", type=int, required=True)
     parser.add_argument("--ranks", type=int, required=True)
-    parser.add_argument("--port", type=int, required=True)
+    parser.add_argument("--address", required=True)
     parser.add_argument("--elements", type=int, required=True)
     parser.add_argument("--gate", type=Path, required=True)
     parser.add_argument("--record", type=Path, required=True)
     options = parser.parse_args()
-    distributed.init_process_group(
-        "gloo", init_method=f"tcp://127.0.0.1:{options.port}", rank=options.rank, world_size=options.ranks
-    )
+    distributed.init_process_group("gloo", init_method=options.address, rank=options.rank, world_size=options.ranks)
     rng = np.random.default_rng(SEED + options.rank)
     gradient = torch.from_numpy(rng.standard_normal(options.elements, dtype=np.float32))
     weights, bucket = torch.zeros(options.elements), torch.empty(options.elements)

@@ -51,11 +51,12 @@ def main() -> None:
     parser.add_argument("--workers", type=int, required=True)
     parser.add_argument("--elements", type=int, required=True)
     parser.add_argument("--store-mb", type=int, required=True)
-    parser.add_argument("--folder", required=True)
+    parser.add_argument("--address", required=True)
+    parser.add_argument("--rank", type=int, choices=[0], help="there is one driver")
     parser.add_argument("--gate", type=Path, required=True)
     parser.add_argument("--record", type=Path, required=True)
     options = parser.parse_args()
-    peer_ray.start(options.workers + 1, options.store_mb, options.folder)
+    peer_ray.start(options.workers + 1, options.store_mb, options.address)
     server = Server.remote(options.elements)
     workers = [Worker.remote(rank, options.elements) for rank in range(options.workers)]
     weights = None

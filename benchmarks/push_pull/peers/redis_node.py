@@ -20,13 +20,13 @@ WAIT_MS = 60_000
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--port", type=int, required=True)
+    parser.add_argument("--address", type=int, required=True, help="the primary's port")
     parser.add_argument("--rank", type=int, required=True)
     parser.add_argument("--elements", type=int, required=True)
     parser.add_argument("--gate", type=Path, required=True)
     parser.add_argument("--record", type=Path, required=True)
     options = parser.parse_args()
-    client = redis.Redis(host="127.0.0.1", port=options.port, single_connection_client=True)
+    client = redis.Redis(host="127.0.0.1", port=options.address, single_connection_client=True)
     rng = np.random.default_rng(SEED + options.rank)
     gradient = rng.standard_normal(options.elements, dtype=np.float32)
     weights = np.empty_like(gradient)

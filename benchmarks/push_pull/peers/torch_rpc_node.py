@@ -1,4 +1,4 @@
-"""One process of a torch RPC parameter server. Number 0 is the server, and the others are trainers.
+"""One trainer of a torch RPC parameter server, and the object that the server holds.
 
 It follows PyTorch's tutorial on batch updates. The server adds each trainer's gradient to a sum. The last call of a
 step updates the weights, and all calls of the step return them.
@@ -16,12 +16,11 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch.distributed import rpc
 
+from benchmarks.peers.torch_rpc_node import Client
 from benchmarks.push_pull.case import LEARNING_RATE, SEED
 from benchmarks.push_pull.pacing import Pace
 
-THREADS = 16
 TIMEOUT_S = 300.0
 
 
@@ -61,62 +60,23 @@ class Server:
         self.weights.grad = None
 
 
-server: Server | None = None
-
-
-@rpc.functions.async_execution
-def push_pull(gradient: Any) -> Any:
-    if server is None:
-        raise RuntimeError("the server is not ready yet")
-    return server.add_gradient(gradient)
-
-
-def ready() -> bool:
-    return server is not None
-
-
 def main() -> None:
-    global server
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--number", type=int, required=True)
-    parser.add_argument("--workers", type=int, required=True)
-    parser.add_argument("--port", type=int, required=True)
+    parser.add_argument("--address", required=True)
+    parser.add_argument("--rank", type=int, required=True)
     parser.add_argument("--elements", type=int, required=True)
     parser.add_argument("--codec", choices=("fp32", "bf16"), required=True)
-    parser.add_argument("--optimizer", choices=("sgd", "adamw"), required=True)
-    parser.add_argument("--fused", action="store_true")
     parser.add_argument("--gate", type=Path, required=True)
     parser.add_argument("--record", type=Path, required=True)
     options = parser.parse_args()
-    if options.number == 0:
-        server = Server(options.elements, options.workers, options.optimizer, options.fused)
-    rpc.init_rpc(
-        "server" if options.number == 0 else f"trainer{options.number - 1}",
-        rank=options.number,
-        world_size=options.workers + 1,
-        rpc_backend_options=rpc.TensorPipeRpcBackendOptions(
-            num_worker_threads=THREADS,
-            rpc_timeout=TIMEOUT_S,
-            init_method=f"tcp://127.0.0.1:{options.port}",
-            _transports=["uv"],
-            _channels=["basic"],
-        ),
-    )
-    if options.number > 0:
-        train(options)
-    rpc.shutdown()
-
-
-def train(options: argparse.Namespace) -> None:
-    rng = np.random.default_rng(SEED + options.number - 1)
+    client = Client(options.address, options.rank, rpc_timeout=TIMEOUT_S)
+    rng = np.random.default_rng(SEED + options.rank)
     gradient = rng.standard_normal(options.elements, dtype=np.float32)
-    while not rpc.rpc_sync("server", ready):
-        pass
     for _ in Pace(options.gate, options.record).steps():
         tensor = torch.from_numpy(gradient)
         if options.codec == "bf16":
             tensor = tensor.to(torch.bfloat16)
-        response = rpc.rpc_sync("server", push_pull, args=(tensor,))
+        response = client.call_deferred("add_gradient", tensor)
         weights = response.to(torch.float32).numpy()
         if weights.shape != gradient.shape:
             raise RuntimeError(f"the weights have the unexpected shape {weights.shape}")

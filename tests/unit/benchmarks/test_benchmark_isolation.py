@@ -7,11 +7,11 @@ from unittest import mock
 
 import pytest
 
-from benchmarks.faults.peers.ray import Ray as FaultsRay
-from benchmarks.peers import isolation, ray
+from benchmarks.faults.peers.known import Ray as FaultsRay
+from benchmarks.peers import isolation, launcher, ray
 from benchmarks.peers.environment import Unavailable
 from benchmarks.push_pull.case import Case
-from benchmarks.push_pull.peers.ray import Ray as PushPullRay
+from benchmarks.push_pull.peers.known import Ray as PushPullRay
 
 LIST_INTERFACES = """
 import os
@@ -55,7 +55,8 @@ def test_ray_is_not_started_while_another_interface_is_up(monkeypatch):
     "create", [FaultsRay, lambda: PushPullRay(Case(model_mb=1, workers=1))], ids=["faults", "push"]
 )
 def test_the_benchmarks_isolate_their_drivers(monkeypatch, create):
-    monkeypatch.setattr(ray, "interpreter", lambda _: "python")
+    monkeypatch.setattr(launcher, "interpreter", lambda _: "python")
+    monkeypatch.setattr(launcher, "version", lambda *_: "1.0")
     monkeypatch.setattr(isolation, "prefix", lambda: ["isolated"])
     system = create()
     monkeypatch.setattr(system, "child", child := mock.Mock())

@@ -108,7 +108,7 @@ def test_peers_that_do_not_fit_side_by_side_run_in_batches() -> None:
 def test_unavailable_peer_is_reported_as_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     """Without an interpreter for torch-rpc, the result has an installation hint for it and only paramserver's row."""
 
-    def nowhere(module: str) -> str:
+    def nowhere(module: str, distribution: str) -> str:
         raise Unavailable(environment.INSTALL)
 
     def ours_only(make: object, others: dict, effort: object, found: Found, what: str) -> tuple[Turns, list[Turns]]:
@@ -118,7 +118,7 @@ def test_unavailable_peer_is_reported_as_missing(monkeypatch: pytest.MonkeyPatch
             found.missing[f"{name} {what}"] = str(why.value)
         return turns("paramserver", [1.0]), []
 
-    monkeypatch.setattr("benchmarks.push_pull.peers.torch_rpc.interpreter", nowhere)
+    monkeypatch.setattr("benchmarks.peers.launcher.version", nowhere)
     monkeypatch.setattr("benchmarks.push_pull.comparing.side_by_side", ours_only)
     comparison = compare(Case(model_mb=1, workers=1), OurOptions(), peers=["torch-rpc"], effort=Effort())
     install = "make install-peers"
