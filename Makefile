@@ -214,14 +214,17 @@ protos: install $(call env,protoc) ## Regenerate the stubs from proto/
 bench: install ## Run the short benchmarks that need no other system, and print JSON
 	@for name in codecs commit failover kernels push_pull; do echo "== $$name"; $(BIN)/python -m benchmarks.$$name $(ARGS) || exit 1; done
 
-bench-push-pull: install-peers ## Compare push and pull with other systems (5 minutes)
-	@tools/bench_push_pull.sh $(ARGS)
+bench-headline: install-peers $(call env,torch) ## Measure the README's figures and draw its chart (15 minutes); see ARGS=--help
+	@$(BIN)/python -m benchmarks.headline $(ARGS)
 
-bench-failover: install ## Measure how long training stalls after a leader is lost (3 minutes)
-	@tools/bench_failover.sh
+bench-push-pull: install-peers ## Of those, only compare push and pull with other systems (3 minutes)
+	@$(BIN)/python -m benchmarks.headline --only dense $(ARGS)
 
-bench-faults: install-peers ## Kill a server of paramserver and of other systems (10 minutes)
-	@tools/bench_faults.sh $(ARGS)
+bench-failover: install ## Of those, only measure how long training stalls after a leader is lost (3 minutes)
+	@$(BIN)/python -m benchmarks.headline --only failover
+
+bench-faults: install-peers ## Of those, only kill a server of paramserver and of other systems (7 minutes)
+	@$(BIN)/python -m benchmarks.headline --only failover-peers,failover $(ARGS)
 
 clean: ## Remove environments, caches and build outputs
 	rm -rf .venv .venv-* examples/node_client/node_modules build dist .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis

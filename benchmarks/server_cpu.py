@@ -166,17 +166,20 @@ def comparison(result: Result) -> str:
     return "\n".join(grid(("Workload", "CPU ratio", "Range of the pairs", "Mean step, ms (now / earlier)"), rows))
 
 
-def table(result: Result) -> str:
+def table(result: Result, *, step_times: bool = True) -> str:
+    """Return the CPU times. Turn `step_times` off for workloads whose steps another page times."""
+    columns = {"Mean step, ms": "step_ms", "Worst step, ms": "step_ms_worst"} if step_times else {}
+    columns["Memory, MB"] = "server_peak_mb"
     own, limits = [], []
     for name, workload in WORKLOADS.items():
         if found := result["workloads"].get(name):
             ours = found["current"]
-            others = (round(ours[key]) for key in ("step_ms", "step_ms_worst", "server_peak_mb"))
+            others = (round(ours[key]) for key in columns.values())
             own.append((workload.label, ours["steps"], round(fmean(ours["cpu_ms"])), *others))
             for peer in filter(found.__contains__, workload.peers):
                 step_ratio = round(ours["step_ms"] / found[peer]["step_ms"], 2)
                 limits.append((workload.label, peer, cpu_ratio(ours, found[peer]), step_ratio))
-    lines = grid(("Workload", "Steps", "CPU time, ms", "Mean step, ms", "Worst step, ms", "Memory, MB"), own)
+    lines = grid(("Workload", "Steps", "CPU time, ms", *columns), own)
     if limits:
         lines += ["", *grid(("Workload", "Compared with", "Ratio of CPU time", "Ratio of the step"), limits)]
     if idle := result["workloads"].get(IDLE):

@@ -22,7 +22,7 @@ from benchmarks.deployed import long_job
 from benchmarks.deployed import report as deployed
 from benchmarks.faults import report as faults
 from benchmarks.faults.peers import report as peers
-from benchmarks.headline import headline
+from benchmarks.headline.table import headline
 from benchmarks.network import report as network
 from benchmarks.push_pull import report as push_pull
 from benchmarks.run import report as run
@@ -59,16 +59,14 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "failover": faults.failover,
     "peers": lambda: peers.page(stored("faults_peers"), stored("faults_ours")),
     "real-size": lambda: real_size.table(stored("real_size")),
-    "server-cpu": lambda: server_cpu.table(stored("server_cpu")),
+    "server-cpu": lambda: server_cpu.table(stored("server_cpu"), step_times=False),
     "server-cpu-large": lambda: server_cpu.table(stored("server_cpu_large")),
-    "server-cpu-ratios": lambda: server_cpu.comparison(stored("server_cpu_ratios")),
     "plan-cpu": lambda: server_cpu.predictions(stored("server_cpu")),
-    "clients": lambda: clients.table(stored("clients")),
-    "clients-ratios": lambda: clients.ratios(stored("clients")),
-    "clients-tls": lambda: clients.summary(stored("clients_tls")),
-    "clients-links": lambda: clients.summary(stored("clients_links")),
-    "clients-range": lambda: clients.rates(stored("clients_range")),
-    "clients-servers": lambda: clients.table(stored("clients_servers")),
+    "clients": clients.rates,
+    "clients-latency": clients.latencies,
+    "clients-other": lambda: clients.table(stored("clients_other")),
+    "clients-links": lambda: clients.table(stored("clients_links")),
+    "clients-servers": clients.more_servers,
     "clients-overload": lambda: clients.table(stored("clients_overload")),
     "plan-clients": clients.predictions,
     "table-size": lambda: size.table(stored("table_size")),

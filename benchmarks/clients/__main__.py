@@ -1,12 +1,12 @@
 """Measures lookups and asynchronous pushes of many small clients, in paramserver and in other systems.
 
-    python -m benchmarks.clients ours 2e2517bc redis rpc --points all --seconds 0.7
-    python -m benchmarks.clients ours 2e2517bc --link-mbit 100 --points rows:2:10000
+    python -m benchmarks.clients ours tls redis rpc --points lookup:16:100 rows:16:100
+    python -m benchmarks.clients ours 2e2517bc --points all --seconds 0.7
     python -m benchmarks.clients ours --servers 3 6 12 --points lookup:16:100 rows:16:100
 
-A system is `ours`, a peer, a commit of paramserver, or SERVERS/CLIENTS for two different versions, as in
-`2e2517bc/ours`. The systems take turns in alternating order, and those that wait are paused. The ratios compare the
-first system with the second.
+A system is `ours`, `tls` (ours with mutual TLS), a peer, a commit of paramserver, or SERVERS/CLIENTS for two different
+versions, as in `2e2517bc/ours`. The systems take turns in alternating order, and those that wait are paused. The ratios
+compare the first system with the second.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         description=__doc__, epilog=f"workloads:\n{workloads}", formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("systems", nargs="*", default=["ours", "floor"], help=f"ours, a commit, or {', '.join(PEERS)}")
+    parser.add_argument("systems", nargs="*", default=["ours", "floor"], help=f"the peers: {', '.join(PEERS)}")
     form = "WORKLOAD:CLIENTS[:KEYS[:MODELS]]"
     parser.add_argument("--points", nargs="+", type=_points, default=[_points(POINTS)], metavar=form, help="or all")
     parser.add_argument("--servers", nargs="+", type=int, default=[3], help="each with as many data groups [3]")
@@ -63,7 +63,7 @@ def _parser() -> argparse.ArgumentParser:
 def _systems(options: argparse.Namespace, exports: Path) -> Iterator[System]:
     @cache
     def tree(commit: str) -> Path:
-        if commit == "ours":
+        if commit in ("ours", "tls"):
             return results.ROOT
         compare.export(commit, exports / commit)
         return exports / commit
@@ -75,7 +75,8 @@ def _systems(options: argparse.Namespace, exports: Path) -> Iterator[System]:
             continue
         trees = [tree(commit) for commit in name.split("/")]
         for count in options.servers:
-            settings = Settings(count, options.tls, options.election_timeout_ms, trees[0], trees[-1], **more)
+            tls = options.tls or name == "tls"
+            settings = Settings(count, tls, options.election_timeout_ms, trees[0], trees[-1], **more)
             yield Ours(name if len(options.servers) == 1 else f"{name}, {count} servers", settings)
 
 

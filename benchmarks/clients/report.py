@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator
 from statistics import median
 from typing import Any, TypeAlias
 
 import paramserver
-from benchmarks.clients.workload import DIM, RATE, ROWS, VALUES, Point
-from benchmarks.common.markdown import grid, sourced
+from benchmarks.clients.workload import DIM, RATE, ROWS, VALUES, WORKLOADS, Point
+from benchmarks.common.markdown import grid, source, sourced
 from benchmarks.common.results import stored
 from paramserver.admin import sizing
 
 Bursts: TypeAlias = list[dict[str, float]]
+Points: TypeAlias = dict[str, dict[str, Bursts]]
 Result: TypeAlias = dict[str, Any]
-RELEASES = {"72ae5b25": "0.10.0", "2e2517bc": "0.11.0"}
+COMPARED = ("clients", "clients_threads")
+"""The stored results that include the other systems."""
 LABELS = {
     "ours": "paramserver",
-    **RELEASES,
+    "tls": "paramserver with TLS",
     "floor": "floor",
     "rpc": "torch RPC",
     "redis": "Redis",
@@ -93,28 +94,55 @@ def _row(bursts: Bursts) -> list[str]:
     return [*cells[:3], _short(max(one["worst_ms"] for one in bursts)), *cells[3:]]
 
 
-def table(result: Result) -> str:
-    """Return all figures of every system."""
+def _details(points: Points) -> list[str]:
     head = ("Workload", "System", "Per second", "Median", "99%", "Worst", "Clients' CPU", "Servers' CPU", "Busiest")
     rows = [
         ("" if position else _label(point), LABELS.get(name, name.removeprefix("ours, ")), *_row(bursts))
-        for point, systems in result["points"].items()
+        for point, systems in points.items()
         for position, (name, bursts) in enumerate(systems.items())
     ]
-    return _sourced(grid(head, rows), result)
+    return grid(head, rows)
 
 
-def _sourced(lines: list[str], result: Result) -> str:
-    """The manual names releases, and only the changelog has their commits."""
-    return sourced(lines, result | {"command": re.sub("|".join(RELEASES), "COMMIT", result["command"])})
+def table(result: Result) -> str:
+    """Return all figures of every system."""
+    return sourced(_details(result["points"]), result)
 
 
-def ratios(result: Result) -> str:
-    """Return the median and the worst ratio of the CPU times to those of the previous release, in the same turn."""
-    _, earlier, *_ = next(iter(result["points"].values()))
-    head = [f"{who}' CPU time / {LABELS[earlier]} (worst)" for who in ("Servers", "Clients")]
-    rows = [(_label(point), *_cpu_ratios(systems)) for point, systems in result["points"].items()]
-    return "\n".join(grid(("Workload", *head), rows))
+def stored_points(*names: str) -> Points:
+    """Return the points of these stored results together."""
+    return {point: systems for name in names for point, systems in stored(name)["points"].items()}
+
+
+def _compared_points() -> Points:
+    """Return the points that the other systems ran too, ordered by workload, clients and keys."""
+    points = stored_points(*COMPARED)
+    order = list(WORKLOADS)
+    parsed = sorted(map(Point.parse, points), key=lambda point: (order.index(point.workload), *point[1:]))
+    return {point.name: points[point.name] for point in parsed}
+
+
+def rates() -> str:
+    """Return the operations per second, with a column per system."""
+    names = ("ours", "tls", "redis", "rpc")
+    rows = [
+        (_label(point), *(_short(_median(systems[name], "per_s")) if name in systems else None for name in names))
+        for point, systems in _compared_points().items()
+    ]
+    head = ("Workload", *(LABELS[name] for name in names))
+    return "\n\n".join(["\n".join(grid(head, rows)), *(source(stored(name)) for name in COMPARED)])
+
+
+def latencies() -> str:
+    """Return all figures of the workloads in `rates`."""
+    return "\n".join(_details(_compared_points()))
+
+
+def more_servers() -> str:
+    """Return the figures of larger clusters, after those that the other tables have for three servers."""
+    result, three = stored("clients_servers"), stored_points("clients", "clients_other")
+    points = {point: {"3 servers": three[point]["ours"], **own} for point, own in result["points"].items()}
+    return sourced(_details(points), result)
 
 
 def summary(result: Result) -> str:
@@ -130,24 +158,12 @@ def summary(result: Result) -> str:
         if compared:
             cells += _cpu_ratios(systems) if list(systems)[:2] == names[:2] else ["", ""]
         rows.append((_label(point), *cells))
-    return _sourced(grid(head, rows), result)
-
-
-def rates(result: Result) -> str:
-    """Return only the operations per second and the 99th percentile, with a column per system."""
-    rows = [
-        (
-            _label(point),
-            *(f"{_short(_median(one, 'per_s'))} ({_short(_median(one, 'p99_ms'))})" for one in own.values()),
-        )
-        for point, own in result["points"].items()
-    ]
-    return sourced(grid(("Workload", *(LABELS[name] for name in next(iter(result["points"].values())))), rows), result)
+    return sourced(grid(head, rows), result)
 
 
 def _measured_rates() -> Iterator[tuple[Point, int, float]]:
     """Yield each stored point with its number of servers and its operations per second."""
-    for name, systems in (stored("clients")["points"] | stored("clients_range")["points"]).items():
+    for name, systems in _compared_points().items():
         yield Point.parse(name), 3, _median(systems["ours"], "per_s")
     for name, systems in stored("clients_servers")["points"].items():
         for servers in (6, 12):

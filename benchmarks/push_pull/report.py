@@ -21,7 +21,7 @@ def disk(result: Result) -> list[str]:
     if (rate := result.get("disk_mb_per_s")) is None:
         return []
     model_mb = result["rows"][0]["model_mb"]
-    step = f"the three logs of a {model_mb} MB step take {3 * (model_mb << 20) / rate / 1e3:,.0f} ms"
+    step = f"the three logs of a {model_mb} MiB step take {3 * (model_mb << 20) / rate / 1e3:,.0f} ms"
     return ["", f"The disk syncs {rate:,.0f} MB/s for one writer. At that rate, {step}."]
 
 
