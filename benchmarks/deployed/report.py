@@ -56,18 +56,16 @@ def table(result: dict[str, Any]) -> str:
     rows = []
     for name, found in ratios(result).items():
         what, cases, keys = RATIOS[name]
-        times = (median(run[key] for run in result["runs"][case]) for case, key in zip(cases, keys, strict=True))
         worst = max(run.get(f"{keys[0]}_worst", 0) for run in result["runs"][cases[0]])
         rows.append(
             (
                 what.format(baseline=result["baseline"].replace(RELEASED, "release 0.7.0")),
                 f"{median(found):.2f} ({max(found):.2f})",
                 len(found),
-                " / ".join(map(_ms, times)),
                 _ms(worst) if worst else None,
             )
         )
-    head = ("Comparison", "Ratio (worst)", "Runs", "Time per step, ms", "Worst step, ms")
+    head = ("Comparison", "Ratio (worst)", "Runs", "Worst step, ms")
     return markdown.sourced(markdown.grid(head, rows), result)
 
 

@@ -96,7 +96,7 @@ _PARTS = (
         "other-clients",
         "clients_other",
         "benchmarks.clients ours --turns 3 --seconds 0.8 --points bounded:16 mixed:16 fields:16:32 grpc:16 "
-        "lookup:64:100:4 rows:64:100:4 large:4 placed:16 click:16:32 deepfm:2:256 recommender:2:1024",
+        "lookup:64:100:4 rows:64:100:4 large:4 placed:16 click:16:32 blocks:2 deepfm:2:256 recommender:2:1024",
     ),
     Part(
         "servers",

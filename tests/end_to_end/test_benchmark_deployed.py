@@ -31,7 +31,7 @@ def test_a_ratio_pairs_the_runs_of_one_turn() -> None:
         "versions": {"paramserver": "1"},
     }
     assert report.ratios(result) == {"groups": [1.2, 1.2, 1.5]}
-    assert "| Rows: twelve groups / three | 1.20 (1.50) | 3 | 150 / 100 | 900 |" in report.table(result)
+    assert "| Rows: twelve groups / three | 1.20 (1.50) | 3 | 900 |" in report.table(result)
 
 
 @pytest.mark.long
