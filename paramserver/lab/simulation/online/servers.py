@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from paramserver.lab.simulation.online.stage import FOUNDERS, Stage
 from paramserver.lab.simulation.unattended.machines import Machine
+from paramserver.server.observe.health import OK
 
 DURATIONS_S = (0.1, 0.6, 1.5, 1.5, 2.5, 4)
 """The longest fault exceeds the delay after which healing replaces a server."""
@@ -71,7 +72,7 @@ class Servers:
         """Allow one server to lose data. Allow the next only after the cluster has restored all its replicas."""
         if len(self._world.nodes) < FOUNDERS:
             return False
-        if self._lost_data is not None and (not self.are_calm() or self._fleet.health().problems):
+        if self._lost_data is not None and (not self.are_calm() or self._fleet.health().level != OK):
             return False
         self._lost_data = machine
         return True
