@@ -11,7 +11,7 @@ from tests.simulation.impaired_scenarios import HEALTHY, reach
 
 pytestmark = pytest.mark.timeout(600)
 
-FAULTS = {
+SCENARIOS = {
     "filled volume": (
         replace(HEALTHY, impairment=Impairment.FILLED_VOLUME, victim=1, second_job=True, ending=Ending.REPAIRED),
         ("cause full disk", "rejoined", "models admitted"),
@@ -40,9 +40,9 @@ FAULTS = {
 """A scenario for each fault, and the states that it must reach. The mutations of the policies name these cases."""
 
 
-@pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.replace(" ", "-"))
+@pytest.mark.parametrize("fault", SCENARIOS, ids=lambda fault: fault.replace(" ", "-"))
 def test_known_fault_reaches_its_policy(fault):
-    reach(*FAULTS[fault])
+    reach(*SCENARIOS[fault])
 
 
 def test_a_sweep_fails_if_no_seed_reaches_a_state():

@@ -33,7 +33,7 @@ def test_restarted_rank_looks_up_rows_from_before_partial_step() -> None:
 
 
 def test_snapshot_written_during_training_is_consistent() -> None:
-    run_until(run, "snapshots of rows that changed meanwhile")
+    run_until(run, "snapshots of rows that changed meanwhile", times=5)
 
 
 def test_a_replica_continues_from_a_snapshot() -> None:
@@ -45,7 +45,7 @@ def test_rows_do_not_age_in_steps_that_do_not_update_their_table() -> None:
 
 
 def test_rows_expire() -> None:
-    run_until(run, "rows evicted")
+    run_until(run, "rows evicted", times=5)
 
 
 def test_tables_grow_while_they_are_trained_and_pinned() -> None:
