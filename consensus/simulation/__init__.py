@@ -4,7 +4,8 @@ A seed determines the cluster, the load and the faults, so a failing run can be 
 order:
 
 * `run`, `case`, `churn`, `paxos` and `profile` turn a seed into the settings of a run.
-* `cluster` drives the run, and `node` simulates one server process. `interface` lists what the cluster shares.
+* `cluster` drives the run, and `interface` lists what it shares.
+* `host` and `node` simulate one machine and check its replicas. `bare_node` runs only the consensus runtime on it.
 * `schedule`, `threads`, `loop`, `network`, `connections` and `wire` simulate time, threads and the network.
 * `faults`, `plans`, `fault_injector` and `damage` define, schedule and inject faults.
 * `administrator` changes group membership, and `roster` tracks where the replicas are.

@@ -26,6 +26,7 @@ from paramserver.consensus.core.interface import (
     Status,
 )
 from paramserver.consensus.runtime.interface import CreateOutcome, Refused
+from paramserver.consensus.simulation.bare_node import BareNode
 from paramserver.consensus.simulation.interface import ClusterParts
 from paramserver.consensus.simulation.node import SimulatedNode
 from paramserver.consensus.simulation.profile import between
@@ -295,6 +296,7 @@ class Administrator:
                 )
                 del self._goals[group]
 
+        assert isinstance(host, BareNode)  # Complete servers create replicas on orders of their metadata group.
         host.later(
             0,
             f"is told to make replica {replica} of group {group}",
@@ -349,7 +351,7 @@ class Administrator:
         host.later(
             0,
             f"is told to delete replica {replica} of group {group}",
-            lambda: host.delete_replica(group, replica, done(host.node, "deletion", lambda _: None)),
+            lambda: host.runtime.delete_replica(group, replica, done(host.node, "deletion", lambda _: None)),
         )
         self._hurt(host)
 

@@ -23,7 +23,7 @@ from paramserver.consensus.core.interface import Configuration, GroupId, NodeId,
 from paramserver.consensus.core.replica.config import RaftConfig
 from paramserver.consensus.core.replica.core import ReplicaCore
 from paramserver.consensus.runtime.group.handle import GroupHandle
-from paramserver.consensus.runtime.interface import GroupListener, StateMachine
+from paramserver.consensus.runtime.interface import StateMachine
 from paramserver.consensus.runtime.options import RuntimeOptions
 from paramserver.consensus.simulation.administrator import Administrator
 from paramserver.consensus.simulation.bounds import check_bounds
@@ -33,7 +33,7 @@ from paramserver.consensus.simulation.errors import Misused, Violated
 from paramserver.consensus.simulation.fault_injector import FaultInjector
 from paramserver.consensus.simulation.faults import Fault
 from paramserver.consensus.simulation.network import Network, Wire
-from paramserver.consensus.simulation.node import SimulatedNode, SimulationContext
+from paramserver.consensus.simulation.node import Owner, SimulatedNode, SimulationContext
 from paramserver.consensus.simulation.profile import Profile
 from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.requests import Requests
@@ -109,9 +109,9 @@ class SimulationOptions:
 
 
 class Application(Protocol):
-    """A workload, with its state machines and its final check."""
+    """A workload, with its nodes and its final check."""
 
-    def machine(self, node: NodeId, group: GroupId) -> tuple[StateMachine, GroupListener]: ...
+    def new_node(self, node: NodeId, context: SimulationContext, owner: Owner, disk: DiskLimits) -> SimulatedNode: ...
 
     def begin(self, cluster: Cluster) -> None: ...
 
@@ -206,7 +206,9 @@ class Cluster:
             snapshot_chunk_bytes=options.snapshot_chunk_bytes,
             replicated=options.replicated,
         )
-        self.nodes = {node: SimulatedNode(node, context, self, options.disks.get(node, DiskLimits())) for node in nodes}
+        self.nodes = {
+            node: application.new_node(node, context, self, options.disks.get(node, DiskLimits())) for node in nodes
+        }
         for host in self.nodes.values():
             self.network.join(host)
         self.administrator = Administrator(self, seed, hasty=hasty) if administrator else None
@@ -214,9 +216,6 @@ class Cluster:
         self.network.piece_arrives = self._fault_injector.piece_arrives
 
     # --- callbacks from nodes (`node.Owner`) ---
-
-    def machine(self, node: NodeId, group: GroupId) -> tuple[StateMachine, GroupListener]:
-        return self.application.machine(node, group)
 
     def running(self, node: SimulatedNode) -> None:
         self.counts["starts"] += 1
@@ -231,7 +230,7 @@ class Cluster:
         self._count(node)
         self.requests.node_gone(node.node)
         self.application.stopped(node.node)
-        if node.node in self.whole:
+        if node.node in self.whole and not node.is_retired:
             raise Violated(f"node {node.node} exited after it was healed: {reason}")
 
     def _count(self, node: SimulatedNode) -> None:
@@ -406,6 +405,8 @@ class Cluster:
         if self._options.heal_some and self._random.random() < 0.6:
             while order and not self.roster.can_decide(core):
                 core.append(order.pop())
+        if any(self.nodes[node].needs_all_peers for node in core):
+            return list(self.nodes)
         return core if core and self.roster.can_decide(core) else list(self.nodes)
 
     # --- the end ----------------------------------------------------------------------------------------------------

@@ -182,7 +182,7 @@ class FaultInjector:
 
         def strike() -> None:
             cluster.network.heal(links)
-            if not struck.running or not cluster.roster.may_damage(struck.node):
+            if not struck.running or not self._may_damage(struck):
                 return
             self._damage_node(replace(fault, kind=FaultKind.FLIP), struck)
             leader.kill("killed as the other copy is damaged")
@@ -308,10 +308,15 @@ class FaultInjector:
 
     # --- damage -----------------------------------------------------------------------------------------------------
 
+    def _may_damage(self, node: SimulatedNode) -> bool:
+        """A first start needs every member, so no disk may be lost until all members have completed theirs."""
+        is_founded = not any(one.needs_all_peers for one in self._cluster.nodes.values())
+        return is_founded and self._cluster.roster.may_damage(node.node)
+
     def _damage(self, fault: Fault, nodes: list[SimulatedNode]) -> Undo | None:
         hit = []
         for node in nodes:
-            if self._cluster.roster.may_damage(node.node):
+            if self._may_damage(node):
                 what = self._damage_node(fault, node)
                 self._cluster.trace.add("fault", f"n{node.node}: {what or 'nothing there to hit'}")
                 hit.append(node)

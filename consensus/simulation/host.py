@@ -12,9 +12,10 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from paramserver.consensus.core.interface import NodeId
+from paramserver.consensus.runtime.node import NodeRuntime
 from paramserver.consensus.simulation.disk import DiskLimits, DiskQueue
 from paramserver.consensus.simulation.network import Network
-from paramserver.consensus.simulation.schedule import DriftingClock, Scheduler
+from paramserver.consensus.simulation.schedule import MS, DriftingClock, Scheduler
 from paramserver.consensus.simulation.trace import Trace
 from paramserver.consensus.storage.memory import MemoryFileSystem
 
@@ -46,6 +47,7 @@ class SimulatedHost(ABC):
         """The times that the event loop reports. A workload that models the CPU adds to them."""
         self.running = False
         self.life = 1
+        self._ticks = 0
         self._paused = False
         self._stalled = False
         self._backlog: list[tuple[str, Callable[[], None]]] = []
@@ -108,6 +110,18 @@ class SimulatedHost(ABC):
                 self._guarded(action)
 
         self._scheduler.after(delay_us, fire)
+
+    def keep_ticking(self, runtime: NodeRuntime, tick_ms: int, delay_ms: int = 0) -> None:
+        """Tick the runtime until the process exits. The earliest of the scheduled ticks cancels the others."""
+        ticks = self._ticks
+
+        def tick() -> None:
+            if self._ticks == ticks:
+                self._ticks += 1
+                runtime.tick_soon = lambda: self.keep_ticking(runtime, tick_ms)
+                self.keep_ticking(runtime, tick_ms, runtime.tick())
+
+        self.later((delay_ms or tick_ms) * MS, "", tick)
 
     @abstractmethod
     def _guarded(self, action: Callable[[], None]) -> None:

@@ -11,12 +11,14 @@ from collections.abc import Sequence
 
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime.interface import Applied, GroupListener, StateMachine
+from paramserver.consensus.simulation.bare_node import BareNode
 from paramserver.consensus.simulation.clients import Client
 from paramserver.consensus.simulation.cluster import Cluster
+from paramserver.consensus.simulation.disk import DiskLimits
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.history import History
 from paramserver.consensus.simulation.ledger import Ledger
-from paramserver.consensus.simulation.node import SimulatedNode
+from paramserver.consensus.simulation.node import Owner, SimulatedNode, SimulationContext
 from paramserver.consensus.simulation.schedule import MS, stream
 
 
@@ -68,6 +70,9 @@ class LedgerLoad:
         self._number = 0
 
     # --- Application ------------------------------------------------------------------------------------------------
+
+    def new_node(self, node: NodeId, context: SimulationContext, owner: Owner, disk: DiskLimits) -> SimulatedNode:
+        return BareNode(node, context, owner, disk, self.machine)
 
     def machine(self, node: NodeId, group: GroupId) -> tuple[StateMachine, GroupListener]:
         return Ledger(), CountingListener(self.cluster.counts)

@@ -1,5 +1,8 @@
 """Simulates one server process, which runs the real runtime, log and snapshot code on an in-memory disk.
 
+`SimulatedNode` holds the faults and the checks. A subclass defines the process: `BareNode` runs only the runtime, and
+`paramserver.lab.simulation.node.ServerNode` runs a complete server.
+
 A storage failure stops the process, as it would stop a real server. Any other exception is a bug and ends the
 simulation.
 """
@@ -7,18 +10,15 @@ simulation.
 from __future__ import annotations
 
 import random
+from abc import abstractmethod
 from collections.abc import Callable, Mapping
-from typing import Protocol
+from typing import Any, Protocol
 
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, Randomness, ReplicaId
+from paramserver.consensus.core.interface import GroupId, NodeId, Randomness, ReplicaId
 from paramserver.consensus.runtime.group.handle import GroupHandle
 from paramserver.consensus.runtime.interface import (
-    CreateOutcome,
     DeleteOutcome,
-    GroupListener,
-    Refused,
-    ReplicaCreated,
     ReplicaDeleted,
     StateMachine,
 )
@@ -29,21 +29,21 @@ from paramserver.consensus.simulation.claims import Claims
 from paramserver.consensus.simulation.disk import DiskLimits
 from paramserver.consensus.simulation.errors import Misused
 from paramserver.consensus.simulation.host import SimulatedHost
-from paramserver.consensus.simulation.network import Network, SimulatedTransport
+from paramserver.consensus.simulation.network import Network
 from paramserver.consensus.simulation.profile import Profile
 from paramserver.consensus.simulation.roster import GroupSpec, Roster
 from paramserver.consensus.simulation.safety_monitor import DurableLog
-from paramserver.consensus.simulation.schedule import MS, Scheduler, stream
+from paramserver.consensus.simulation.schedule import Scheduler, stream
 from paramserver.consensus.simulation.threads import FLUSH_BYTES_MAX, SimulatedLogWriter, SimulatedThreads
 from paramserver.consensus.simulation.trace import Trace
 from paramserver.consensus.simulation.witness import Witness, WitnessedMachine
-from paramserver.consensus.storage.clean_shutdown import open_log
 from paramserver.consensus.storage.errors import StorageFailed, StorageFull
-from paramserver.consensus.storage.identity import load_or_create
 from paramserver.consensus.storage.interface import GroupAppend, Recovery
 from paramserver.consensus.storage.memory import FaultPlan, PowerLost
 from paramserver.consensus.storage.options import WalOptions
 from paramserver.consensus.storage.snapshots import SnapshotFiles
+from paramserver.consensus.storage.wal.wal import Wal
+from paramserver.consensus.transport.interface import Transport
 
 DIRECTORY = "/data"
 CLUSTER = b"simulated-------"
@@ -72,11 +72,8 @@ class SimulationContext:
 class Owner(Protocol):
     """The callbacks through which a node reports to its cluster."""
 
-    def machine(self, node: NodeId, group: GroupId) -> tuple[StateMachine, GroupListener]:
-        """Return an empty state machine and a listener for a replica that is starting."""
-
     def running(self, node: SimulatedNode) -> None:
-        """Called at each start, after all groups were added and before the first event."""
+        """Called at each start, before the first event."""
 
     def recovered(self, node: SimulatedNode, recovery: Recovery) -> None: ...
 
@@ -90,10 +87,7 @@ class SimulatedNode(SimulatedHost):
     def __init__(self, node: NodeId, context: SimulationContext, owner: Owner, disk: DiskLimits) -> None:
         source = stream(context.seed, f"node {node}")
         super().__init__(node, context.scheduler, context.network, context.trace, disk, source)
-        self.handles: dict[GroupId, GroupHandle] = {}
         self.machines: dict[GroupId, WitnessedMachine] = {}
-        self._creating: set[GroupId] = set()
-        """The groups for which a replica is being created here. A second request for the same group is rejected."""
         self.durable: dict[GroupId, DurableLog] = {}
         self.read_back = 0
         """The number of entries read back from the log on disk. The cluster adds it to its counters and resets it.
@@ -102,10 +96,25 @@ class SimulatedNode(SimulatedHost):
         """The number of times that the node's disk was wiped."""
         self.damaged = ""
         """A description of disk corruption that may affect any replica on this node, or "" if there is none."""
+        self.is_retired = False
+        """Whether the node was removed from the cluster, so that its process may exit even after healing."""
         self._context = context
         self._owner = owner
         self._runtime: NodeRuntime | None = None
-        self._ticks = 0
+
+    @property
+    def handles(self) -> Mapping[GroupId, GroupHandle]:
+        return {} if self._runtime is None else self._runtime.groups
+
+    @property
+    def has_added_replicas(self) -> bool:
+        """Whether the process runs, and has added the replicas that it found on its disk."""
+        return self.running
+
+    @property
+    def needs_all_peers(self) -> bool:
+        """Whether the node cannot start its replicas while any other node is down."""
+        return False
 
     def check_recovered(self) -> None:
         """Mark corrupted replicas as recovered once they run and are no longer forgetful.
@@ -123,7 +132,7 @@ class SimulatedNode(SimulatedHost):
 
     def beyond_repair(self, group: GroupId) -> bool:
         """Return whether this node's replica of the group is permanently unable to run."""
-        if self._runtime is None:
+        if not self.has_added_replicas:
             return bool(self.damaged)
         if not self._context.roster.hosted(self.node, group):
             return False
@@ -179,18 +188,19 @@ class SimulatedNode(SimulatedHost):
                 self.damaged = str(failure)
             self.kill(f"can't start: {failure}")
 
+    @abstractmethod
     def _start(self) -> None:
-        context, life = self._context, self.life
-        identity = load_or_create(
-            self.filesystem,
-            DIRECTORY,
-            CLUSTER,
-            self.node,
-            random_bytes=stream(context.seed, f"uuid {self.node}.{self.wipes}").randbytes,
-        )
-        wal, recovery = open_log(
-            self.filesystem, DIRECTORY, identity.identity(), context.wal_options, replicated=context.replicated
-        )
+        """Open the data directory, call `_open_runtime`, and start the process."""
+
+    def _open_runtime(
+        self,
+        wal: Wal,
+        recovery: Recovery,
+        transport: Transport,
+        exchanges_reports: Callable[[NodeId], bool] = lambda _: True,
+    ) -> NodeRuntime:
+        """Create a runtime whose replicas are checked. The node runs from then on."""
+        context = self._context
         self._owner.recovered(self, recovery)
         snapshots = SnapshotFiles(self.filesystem, f"{DIRECTORY}/snapshots", chunk_bytes=context.snapshot_chunk_bytes)
         context.trace.add(
@@ -205,7 +215,6 @@ class SimulatedNode(SimulatedHost):
         profile = self._profile
         disk = self._open_disk()
         self.threads = SimulatedThreads(context.scheduler, self._stream("lanes"), profile, self, disk)
-        transport = SimulatedTransport(context.network, self.node, context.claims.sent)
         writer = SimulatedLogWriter(
             wal,
             context.scheduler,
@@ -218,7 +227,9 @@ class SimulatedNode(SimulatedHost):
             deferred_sync=DeferredSync() if context.replicated else None,
             flush_bytes_max=context.wal_options.flush_bytes_max if disk.bytes_per_s else FLUSH_BYTES_MAX,
         )
-        runtime = NodeRuntime(
+        runtime = _WatchedRuntime(
+            self,
+            context.roster,
             node=self.node,
             recovery=recovery,
             writer=writer,
@@ -229,18 +240,12 @@ class SimulatedNode(SimulatedHost):
             random=self._raft_random,
             options=context.runtime_options,
             cpu_times=lambda: (self.cpu_running_ms, self.cpu_waiting_ms),
+            exchanges_reports=exchanges_reports,
         )
         writer.batch_scope = runtime.event_scope
         self._runtime, self.running = runtime, True
         self.damaged = recovery.damage
-        self.handles, self.machines = {}, {}
-        for spec in context.groups:
-            self._add_group(runtime, recovery, spec)
-        self._owner.running(self)
-        self.later(0, "", runtime.start)
-        if transport.receiver is not None:
-            context.network.started(self.node, transport.receiver)
-        self._tick_later(life)
+        return runtime
 
     def _synced(self, append: GroupAppend) -> None:
         if append.group in self.durable:
@@ -249,82 +254,21 @@ class SimulatedNode(SimulatedHost):
     def _count_read_back(self, entries: int) -> None:
         self.read_back += entries
 
-    def _add_group(self, runtime: NodeRuntime, recovery: Recovery, spec: GroupSpec) -> None:
-        """Add this node's replica of the group to the runtime.
+    def watch_replica(
+        self, group: GroupId, replica: ReplicaId, machine: StateMachine, recovery: Recovery | None
+    ) -> WitnessedMachine:
+        """Start to check a replica, and return the state machine to run. `recovery` is None for a new replica."""
+        context = self._context
+        found = None if recovery is None else recovery.groups.get(group)
+        if recovery is None:
+            context.roster.placed(group, replica, self.node)
+        elif not notices_damage(recovery, group):
+            context.claims.recovered(group, replica, found)
+        self.durable[group] = DurableLog(found)
+        self.machines[group] = WitnessedMachine(machine, context.witnesses[group], self.node)
+        return self.machines[group]
 
-        If the log holds a replica that was created during the simulation, add that one. Otherwise add the replica that
-        this node had when the cluster was created, unless it was deleted or the disk was wiped.
-        """
-        context, found = self._context, recovery.groups.get(spec.group)
-        made = found.create.replica if found is not None and found.create is not None else 0
-        replica = made or spec.replica_on(self.node) or 0
-        if not replica or (not made and (self.wipes or runtime.deleted(spec.group, replica))):
-            return
-        if not notices_damage(recovery, spec.group):
-            context.claims.recovered(spec.group, replica, found)
-        self.durable[spec.group] = DurableLog(found)
-        machine, listener = self._machine(spec.group)
-        self.handles[spec.group] = runtime.add_group(
-            group=spec.group,
-            replica=replica,
-            configuration=spec.configuration,
-            nodes=dict(spec.nodes),
-            machine=machine,
-            listener=listener,
-        )
-
-    def _machine(self, group: GroupId) -> tuple[WitnessedMachine, GroupListener]:
-        inner, listener = self._owner.machine(self.node, group)
-        machine = self.machines[group] = WitnessedMachine(inner, self._context.witnesses[group], self.node)
-        return machine, listener
-
-    # --- creating and deleting replicas ---
-
-    def create_replica(
-        self, group: GroupId, replica: ReplicaId, configuration: Configuration, done: Callable[[CreateOutcome], None]
-    ) -> None:
-        """Create a replica on this node. Must be called from an event of this process."""
-        runtime = self._runtime
-        if runtime is None:
-            return
-
-        def created(outcome: CreateOutcome) -> None:
-            self._creating.discard(group)
-            if isinstance(outcome, ReplicaCreated):
-                self.handles[group] = runtime.groups[group]
-            done(outcome)
-
-        if group in runtime.groups or group in self._creating:
-            done(Refused(0, 0, reason="a replica of that group is here, or being made"))
-            return
-        self._creating.add(group)
-        self.durable[group] = DurableLog(None)
-        self._context.roster.placed(group, replica, self.node)
-        machine, listener = self._machine(group)
-        runtime.create_replica(
-            group=group,
-            replica=replica,
-            configuration=configuration,
-            machine=machine,
-            listener=listener,
-            done=created,
-        )
-
-    def delete_replica(self, group: GroupId, replica: ReplicaId, done: Callable[[DeleteOutcome], None]) -> None:
-        """Delete a replica from this node. Must be called from an event of this process."""
-        if self._runtime is None:
-            return
-
-        def deleted(outcome: DeleteOutcome) -> None:
-            if isinstance(outcome, ReplicaDeleted):
-                self._context.roster.deleted(group, replica, self.node)
-            done(outcome)
-
-        if group in self.handles and self.handles[group].replica == replica:
-            del self.handles[group]
-        self._runtime.delete_replica(group, replica, deleted)
-
-    # --- ticks, crashes and pauses ---
+    # --- crashes and pauses ---
 
     def _stream(self, name: str) -> random.Random:
         return stream(self._context.seed, f"{name} {self.node}.{self.life}")
@@ -334,18 +278,6 @@ class SimulatedNode(SimulatedHost):
 
     def _profile(self) -> Profile:
         return self._context.network.profile_of(self.node)
-
-    def _tick_later(self, life: int, delay_ms: int = 0) -> None:
-        """Schedule a tick. The earliest of the scheduled ticks cancels the others."""
-        ticks = self._ticks
-
-        def tick() -> None:
-            if self._runtime is not None and self.life == life and self._ticks == ticks:
-                self._ticks += 1
-                self._runtime.tick_soon = lambda: self._tick_later(life)
-                self._tick_later(life, self._runtime.tick())
-
-        self.later((delay_ms or self._context.runtime_options.tick_ms) * MS, "", tick)
 
     def kill(self, reason: str) -> None:
         """Kill the process. Peers may see their connections close. Unsynced writes survive in the page cache."""
@@ -381,8 +313,7 @@ class SimulatedNode(SimulatedHost):
         if self.running:
             self._owner.stopped(self, reason)
         self._runtime = None
-        self.handles, self.machines = {}, {}
-        self._creating.clear()
+        self.machines = {}
         self._end_life(reason, silent=silent)
 
     def heal(self) -> None:
@@ -393,6 +324,34 @@ class SimulatedNode(SimulatedHost):
         self.resume()
         self.unstall()
         self.start()
+
+
+class _WatchedRuntime(NodeRuntime):
+    """A runtime that reports the replicas that it adds, creates and deletes."""
+
+    def __init__(self, host: SimulatedNode, roster: Roster, *, recovery: Recovery, **arguments: Any) -> None:
+        super().__init__(recovery=recovery, **arguments)
+        self._host = host
+        self._roster = roster
+        self._recovery = recovery
+
+    def add_group(self, *, group: GroupId, replica: ReplicaId, machine: StateMachine, **arguments: Any) -> GroupHandle:
+        if not isinstance(machine, WitnessedMachine):  # `create_replica` ends with this call.
+            machine = self._host.watch_replica(group, replica, machine, self._recovery)
+        return super().add_group(group=group, replica=replica, machine=machine, **arguments)
+
+    def create_replica(self, *, group: GroupId, replica: ReplicaId, machine: StateMachine, **arguments: Any) -> None:
+        if group not in self.groups and group not in self._creating:  # Otherwise, the runtime rejects the request.
+            machine = self._host.watch_replica(group, replica, machine, None)
+        super().create_replica(group=group, replica=replica, machine=machine, **arguments)
+
+    def delete_replica(self, group: GroupId, replica: ReplicaId, done: Callable[[DeleteOutcome], None]) -> None:
+        def deleted(outcome: DeleteOutcome) -> None:
+            if isinstance(outcome, ReplicaDeleted):
+                self._roster.deleted(group, replica, self.node)
+            done(outcome)
+
+        super().delete_replica(group, replica, deleted)
 
 
 def notices_damage(recovery: Recovery, group: GroupId) -> bool:

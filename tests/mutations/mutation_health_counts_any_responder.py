@@ -7,7 +7,7 @@ from paramserver.server.observe import redundancy
 NAME = "health_counts_any_responder"
 HAZARD = "57: the health check allows a stop that halts every group"
 CAUGHT_BY = [
-    "tests/simulation/test_simulation_impaired.py::test_known_fault_reaches_its_policy[slow-disk-with-locks]",
+    "tests/unit/server/observe/test_observe_health.py::test_an_empty_node_does_not_allow_stopping_another",
 ]
 
 

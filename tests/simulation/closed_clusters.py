@@ -3,24 +3,22 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
 from paramserver.common.errors import Reason, Refusal
-from paramserver.consensus.core.interface import Configuration, GroupId, NodeId
+from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.runtime.options import ENTRY_MEMORY_BYTES
 from paramserver.consensus.simulation.cluster import SimulationOptions, small_runtime_options
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import MS
-from paramserver.lab.simulation.server import SimulatedServer
+from paramserver.lab.simulation.server import Server
 from paramserver.net.access import Access
-from paramserver.server import assembly
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.state import ModelRecord
-from paramserver.server.features import STARTS_OPEN
+from paramserver.server.config import NodeConfig
 from paramserver.v1 import paramserver_pb2 as pb
-from tests.simulation.wipeable_servers import WipeableServer
 from tests.simulation.wiping import ScriptedLoad
 
 FLAGGED = ((1, 2, 3), (3,), (1,), (2, 3))
@@ -32,40 +30,14 @@ REACHED = (
     "leader killed during the opening",
     "worker rejected",
 )
+HEAL_AFTER_S = 1
 ENTRIES = 24
 """A group takes a snapshot after this many entries."""
-
-
-class FlaggedServer(WipeableServer):
-    def __init__(self, system: StartsClosed, node: NodeId, layout: Mapping[GroupId, Configuration]) -> None:
-        self._has_flag = node in system.flagged
-        super().__init__(system, node, layout)
-        peers = [peer for peer in system.flagged if peer != node]
-        self._parts.catalogue_leader.opening._lacking = lambda name: peers if name == STARTS_OPEN else []
-        machine: Any = self.catalogue
-        leader: Any = self._parts.catalogue_leader
-        restore, leading = machine.restore, leader.leading
-
-        def reported_leading(term: int) -> None:
-            leading(term)
-            if machine.is_new:
-                system.leads_new_cluster(node)
-
-        def counted_restore(chunks: Iterator[memoryview]) -> None:
-            restore(chunks)
-            system.cluster.counts["closed snapshot restored"] += machine.closed
-
-        machine.restore, leader.leading = counted_restore, reported_leading
-
-    def _options(self, layout: Mapping[GroupId, Configuration]) -> assembly.Options:
-        return replace(super()._options(layout), start_closed=self._has_flag)
 
 
 class StartsClosed(ScriptedLoad):
     """Workers try to create their model from the first moment. Every server keeps its flag throughout."""
 
-    server_type: type[SimulatedServer] = FlaggedServer
-    heal_after_s = 0.8
     options = SimulationOptions(
         runtime=replace(small_runtime_options(), snapshot_entries_bytes=ENTRIES * ENTRY_MEMORY_BYTES)
     )
@@ -76,8 +48,28 @@ class StartsClosed(ScriptedLoad):
         self._early_kills = seed % 3
         self._may_be_open = False
 
+    def flags_of(self, common: NodeConfig) -> NodeConfig:
+        return replace(common, start_closed=common.node in self.flagged, heal_after=HEAL_AFTER_S)
+
+    def started(self, server: Server) -> None:
+        super().started(server)
+        machine: Any = server.parts.catalogue
+        leader: Any = server.parts.catalogue_leader
+        restore, leading = machine.restore, leader.leading
+
+        def reported_leading(term: int) -> None:
+            leading(term)
+            if machine.is_new:
+                self.leads_new_cluster(server.config.node)
+
+        def counted_restore(chunks: Iterator[memoryview]) -> None:
+            restore(chunks)
+            self.cluster.counts["closed snapshot restored"] += machine.closed
+
+        machine.restore, leader.leading = counted_restore, reported_leading
+
     def leads_new_cluster(self, node: NodeId) -> None:
-        catalogue = self._servers[node].catalogue
+        catalogue = self._servers[node].parts.catalogue
         if not self._early_kills:
             self.cluster.counts["closed by a leader without the flag"] += node not in self.flagged
             return
@@ -141,7 +133,7 @@ class StartsClosed(ScriptedLoad):
             raise Violated("the cluster did not open")
 
     def _is_rebuilt(self, node: NodeId) -> bool:
-        admitted = self.placement.nodes[node].node_uuid == self.data_directories[node].uuid
+        admitted = self.placement.nodes[node].node_uuid == self._servers[node].disk.identity.uuid
         return admitted and not self.placement.moves and all(map(self.is_complete, self.cluster.roster.groups))
 
     def _restart(self, node: NodeId) -> None:

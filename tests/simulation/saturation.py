@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.runtime.interface import Committed
+from paramserver.consensus.simulation.bare_node import BareNode
 from paramserver.consensus.simulation.case import spread_groups
 from paramserver.consensus.simulation.cluster import Cluster, SimulationOptions
 from paramserver.consensus.simulation.disk import DiskLimits
@@ -83,6 +84,9 @@ class Job:
         )
         self.nodes = self.cluster.nodes
         self.cluster._begin()
+
+    def new_node(self, node, context, owner, disk):
+        return BareNode(node, context, owner, disk, self.machine)
 
     def machine(self, node, group):
         # AdamW's state is four times the size of the weights.

@@ -3,7 +3,6 @@
 import asyncio
 from dataclasses import replace
 
-from paramserver.consensus.simulation import node
 from paramserver.consensus.simulation.profile import Profile
 from paramserver.consensus.simulation.schedule import MS
 from paramserver.lab.simulation.line import KEEPALIVE_US
@@ -13,6 +12,7 @@ from paramserver.lab.simulation.unattended import oracle
 from paramserver.lab.simulation.unattended.load import ProgramLoad
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 from paramserver.lab.simulation.unattended.scenario import draw_unattended_case
+from paramserver.server import disk
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.simulation.scripted_faults import in_zones, servers
 from tests.simulation.seeds import find_failure
@@ -31,14 +31,15 @@ def check_waiver(run, waiver, without_it, message, monkeypatch):
 
 def test_a_move_may_wait_for_a_node_with_a_corrupt_disk(monkeypatch):
     """The spare node is to replace node 1, but it rejects new replicas."""
-    open_log = node.open_log
+    open_log = disk.open_log
 
     def corrupt_on_the_spare(filesystem, directory, identity, *arguments, **options):
         wal, recovery = open_log(filesystem, directory, identity, *arguments, **options)
         return wal, replace(recovery, damage="a segment is corrupt") if identity.node == SPARE else recovery
 
     async def replace_node(operator):
-        await asyncio.sleep(1)
+        await operator.admit_nodes()
+        await asyncio.sleep(0.5)
         await operator._ask("replace", pb.ReshapeRequest(replace=pb.ReplaceNode(node=1, by=SPARE)))
 
     def run(seed):
@@ -46,7 +47,7 @@ def test_a_move_may_wait_for_a_node_with_a_corrupt_disk(monkeypatch):
         case = replace(case, options=replace(case.options, load_ms=2000, heal_ms_max=2000, heal_some=False))
         return run_load(case, SystemLoad(seed=seed, load_ms=2000, reshaped=True), spare=True)
 
-    monkeypatch.setattr(node, "open_log", corrupt_on_the_spare)
+    monkeypatch.setattr(disk, "open_log", corrupt_on_the_spare)
     monkeypatch.setattr(SimulatedOperator, "_run", replace_node)
     check_waiver(run, (SystemLoad, "_is_kept_out"), lambda *_: False, f"to node {SPARE}", monkeypatch)
 

@@ -22,7 +22,7 @@ SCENARIOS = {
     ),
     "slow disk with locks": (
         replace(HEALTHY, impairment=Impairment.SLOW_DISK, victim=1, slowdown=8, locks=True, ending=Ending.WIPED),
-        ("cause slow disk", "locks granted", "verdict empty"),
+        ("cause slow disk", "locks granted", "waited for admission"),
     ),
     "slow disk with pauses": (
         replace(HEALTHY, impairment=Impairment.SLOW_DISK, slowdown=6.2, pauses_s=(2, 8), ending=Ending.REPAIRED),

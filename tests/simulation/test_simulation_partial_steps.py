@@ -31,7 +31,7 @@ class Abandoning(SystemLoad):
 
     def _abandon(self) -> None:
         after = self.cluster.scheduler.after
-        leader = self._servers[self.cluster.leader_of(1)].shards[1]
+        leader = self._servers[self.cluster.leader_of(1)].parts.shards[1]
         leader.handing_over(99)
         self._changer.life += 1  # Restart the changer, which looks up the leaders only at startup.
         after(MS, self._changer.start)

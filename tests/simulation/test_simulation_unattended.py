@@ -9,13 +9,13 @@ import pytest
 
 from paramserver.admin import backup, backup_folder
 from paramserver.lab.simulation import campaign
+from paramserver.lab.simulation.transport import MachineCalls
 from paramserver.lab.simulation.unattended.backups import Backup
 from paramserver.lab.simulation.unattended.clients import SimulatedAdmin, TracedProgress
 from paramserver.lab.simulation.unattended.history import MODES, STEP, WRITE, History, Job
 from paramserver.lab.simulation.unattended.load import ProgramLoad
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 from paramserver.lab.simulation.unattended.scenario import draw_unattended_case
-from paramserver.lab.simulation.unattended.transport import MachineCalls
 from tests.sampling import rotating
 from tests.simulation.scripted_faults import servers
 

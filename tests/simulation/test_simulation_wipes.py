@@ -6,6 +6,7 @@ Its old replicas must never run again. The administrator replaces them, and no a
 import pytest
 
 from paramserver.consensus.runtime import NodeRuntime
+from paramserver.consensus.simulation.bare_node import BareNode
 from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.consensus.simulation.faults import Fault, FaultKind
 from paramserver.consensus.simulation.node import SimulatedNode
@@ -13,6 +14,8 @@ from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.roster import GroupSpec
 from paramserver.consensus.simulation.run import run_seed
 from paramserver.consensus.storage.interface import Recovery
+from paramserver.server.membership import states
+from tests.simulation.wiping import ScriptedLoad
 
 
 def run(seed: int) -> Report:
@@ -45,12 +48,40 @@ def test_a_wiped_node_never_runs_its_old_replicas(monkeypatch: pytest.MonkeyPatc
 
 def test_simulation_fails_if_wiped_node_reuses_replica_id(monkeypatch: pytest.MonkeyPatch) -> None:
     """Wiped nodes are patched to run their old replicas. At least one of 20 seeds fails."""
-    add = SimulatedNode._add_group
+    add = BareNode._add_group
 
-    def under_its_old_identity(self: SimulatedNode, runtime: NodeRuntime, recovery: Recovery, spec: GroupSpec) -> None:
+    def under_its_old_identity(self: BareNode, runtime: NodeRuntime, recovery: Recovery, spec: GroupSpec) -> None:
         wipes, self.wipes = self.wipes, 0
         add(self, runtime, recovery, spec)
         self.wipes = wipes
 
-    monkeypatch.setattr(SimulatedNode, "_add_group", under_its_old_identity)
+    monkeypatch.setattr(BareNode, "_add_group", under_its_old_identity)
     assert any(not run(seed).ok for seed in range(20))
+
+
+class WipedServer(ScriptedLoad):
+    """A complete server returns with its flags and an empty disk, and no operator replaces it."""
+
+    def __init__(self) -> None:
+        super().__init__(0, nodes=3, founders=3, groups=1)
+
+    async def script(self) -> None:
+        self.wipe(1)
+        await self.until(lambda: self._servers[1].parts.waiting, "the wiped server's decision to join")
+        await self.train()
+        assert not self.cluster.nodes[1].handles
+
+
+def test_a_wiped_server_waits_to_be_admitted() -> None:
+    WipedServer().run().raise_if_failed()
+
+
+def test_simulation_fails_if_start_up_lets_a_wiped_server_run_its_old_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The start-up is patched to treat the empty directory as admitted."""
+    load, stored_state = WipedServer(), states.stored_state
+
+    def admitted_at_once(**identity: bool) -> states.State:
+        return states.State.ADMITTED if load.cluster.nodes[1].wipes else stored_state(**identity)
+
+    monkeypatch.setattr(states, "stored_state", admitted_at_once)
+    assert "came back in term 0" in load.run().failure

@@ -1,4 +1,4 @@
-"""Simulated servers that can be wiped, a job that trains on them, and a script that drives one seed."""
+"""A job that trains on simulated servers, and a script that kills or wipes them."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from paramserver.consensus.core.interface import NodeId
+from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.simulation.cluster import Cluster, SimulationOptions
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.profile import Profile
@@ -15,9 +15,11 @@ from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.course import Course
 from paramserver.lab.simulation.operator import SimulatedOperator
+from paramserver.lab.simulation.system import SystemLoad, lay_out
 from paramserver.lab.simulation.worker import SimulatedWorker
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
+from paramserver.server.catalogue.placement.records import Placement
 from paramserver.worker.types.tensors import Tensors
-from tests.simulation.wipeable_servers import WipeableLoad
 
 STEP_PAUSE_MS = 400
 
@@ -34,13 +36,16 @@ class UnhurriedWorker(SimulatedWorker):
             self.stand_still(STEP_PAUSE_MS)
 
 
-class ScriptedLoad(WipeableLoad):
-    """Trains while `script` runs."""
+class ScriptedLoad(SystemLoad):
+    """Trains while `script` runs. The first `founders` of the nodes found the cluster, and the others join it."""
 
     options = SimulationOptions()
+    target_patience_s = 1.5
 
     def __init__(self, seed: int, *, nodes: int, founders: int, groups: int) -> None:
-        super().__init__(seed, nodes=nodes, founders=founders, groups=groups)
+        super().__init__(seed=seed, load_ms=1000)
+        self.nodes = tuple(range(1, nodes + 1))
+        self.groups = lay_out(self.nodes[:founders], groups)
         self._deaths, self._visited = [], False
         self.random = stream(seed, "script")
 
@@ -75,6 +80,7 @@ class ScriptedLoad(WipeableLoad):
 
     async def _run_script(self) -> Exception | None:
         try:
+            await self.operator.admit_nodes()
             await self.train()
             await self.script()
         except Exception as error:
@@ -90,6 +96,37 @@ class ScriptedLoad(WipeableLoad):
         """Skip the count of sessions, because the operator and the metadata group's leaders open some too."""
 
     # --- for scripts
+
+    @property
+    def placement(self) -> Placement:
+        """The newest placement that any running server knows."""
+        servers = [server for node, server in self._servers.items() if self.service(node) is not None]
+        leader = self.cluster.leader_of(CATALOGUE_GROUP)
+        if leader is not None:
+            servers = [self._servers[leader]]
+        return max(
+            (server.parts.catalogue.placement for server in servers), key=lambda one: (one.directory, one.next_move)
+        )
+
+    def wipe(self, node: NodeId) -> None:
+        """Restart the node with an empty disk."""
+        self.cluster.nodes[node].kill("a fault")
+        self.cluster.nodes[node].wipe("a fault")
+        self.cluster.nodes[node].start()
+
+    def live_voters(self, group: GroupId) -> list[NodeId]:
+        """Return the nodes on which a voter of the group really runs."""
+        roster, found = self.cluster.roster, []
+        for voter in roster.latest(group).voters:
+            host = self.cluster.nodes[roster.node_of(group, voter)]
+            if group in host.handles and host.handles[group].replica == voter:
+                found.append(host.node)
+        return found
+
+    def is_complete(self, group: GroupId) -> bool:
+        """Return whether all of the group's members are voters that run."""
+        latest = self.cluster.roster.latest(group)
+        return len(self.live_voters(group)) == len(latest.voters) and not latest.learners and not latest.outgoing
 
     async def until(
         self, condition: Callable[[], object], what: str, within_s: float = 20, poll_s: float = 0.05

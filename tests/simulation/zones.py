@@ -10,11 +10,10 @@ from paramserver.consensus.simulation.cluster import Cluster, SimulationOptions
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.profile import Profile
 from paramserver.consensus.simulation.report import Report
-from paramserver.consensus.simulation.roster import GroupSpec
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.operator import SimulatedOperator
-from paramserver.lab.simulation.system import SystemLoad
-from paramserver.server.catalogue.bootstrap import layout
+from paramserver.lab.simulation.system import SystemLoad, lay_out
+from paramserver.server.config import NodeConfig
 from paramserver.v1 import paramserver_pb2 as pb
 
 NODES = (1, 2, 3, 4, 5, 6)
@@ -37,6 +36,7 @@ class Rebalancer(SimulatedOperator):
 
     async def _run(self) -> None:
         await asyncio.sleep(0.8)
+        await self.admit_nodes()
         while not self.settled:
             response = await self._ask("rebalance", pb.ReshapeRequest(rebalance=self.wanted))
             self.settled = response is not None and response.settled
@@ -60,6 +60,9 @@ class ZoneLoad(SystemLoad):
 
     def zone_of(self, node: NodeId) -> str:
         return ZONES[(node - 1) % len(ZONES)]
+
+    def flags_of(self, common: NodeConfig) -> NodeConfig:
+        return replace(common, zone=self.zone_of(common.node))
 
     def begin(self, cluster: Cluster) -> None:
         super().begin(cluster)
@@ -140,8 +143,7 @@ def run_zone_seed(seed: int) -> Report:
     both directions.
     """
     load = ZoneLoad(seed, shrinks=bool(seed % 2))
-    first = layout(dict.fromkeys(NODES if seed % 2 else NODES[:3], ""), GROUPS)
-    groups = [GroupSpec(group, one, {voter: voter for voter in one.voters}) for group, one in first.items()]
+    groups = lay_out(NODES if seed % 2 else NODES[:3], GROUPS)
     options = replace(SimulationOptions(), load_ms=0, heal_some=False, events_max=2_000_000)
     profile = Profile(delay_us=(2 * MS, 8 * MS), sync_us=(2 * MS, 12 * MS))
     report = _UntilRebalanced(

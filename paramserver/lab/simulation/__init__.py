@@ -5,7 +5,8 @@ package builds on `paramserver.consensus.simulation`. Read the modules in this o
 
 * `campaign` runs many seeds and lists the kinds of simulation.
 * `training` tests the data groups alone, and `system` tests complete servers and clients.
-* `server`, `worker`, `changer` and `operator` are simulated processes. `calls` and `line` connect them.
+* `server`, `worker`, `changer` and `operator` are simulated processes. `calls`, `line` and `transport` connect them.
+* `node` runs a `server` under the faults and checks of a simulated cluster.
 * `reference` and `course` compute the expected weights.
 * `elastic`, `counting`, `recipe`, `locks` and `tables` each test one feature.
 * `impaired` tests the servers' policies beside one bad server.

@@ -5,27 +5,31 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from paramserver.consensus.core.interface import GroupId, NodeId
+from paramserver.consensus.runtime.interface import StateMachine
 from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.lab.simulation.calls import Service
 from paramserver.lab.simulation.course import Course
 from paramserver.lab.simulation.line import Line
 from paramserver.lab.simulation.reference import Training
+from paramserver.lab.simulation.server import Server
 from paramserver.server.catalogue.state import ModelRecord
+from paramserver.server.config import NodeConfig
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.v1 import paramserver_pb2 as pb
 
 
 class System(Protocol):
     cluster: Cluster
     training: Training
     lease_ms: int
-    compare_ms: int
+    observe_ms: int
+    target_patience_s: float
     leader_options: LeaderOptions
     comes_and_goes: bool
-    directories: dict[NodeId, pb.Directory]
     highest_at_pin: dict[tuple[int, int], int]
 
-    def zone_of(self, node: NodeId) -> str: ...
+    def flags_of(self, common: NodeConfig) -> NodeConfig: ...
+    def started(self, server: Server) -> None: ...
+    def watch_machine(self, node: NodeId, group: GroupId, machine: StateMachine) -> None: ...
     def service(self, node: NodeId) -> Service | None: ...
     def line(self, line: Line) -> None: ...
     def course(self, model: int) -> Course: ...
@@ -34,4 +38,5 @@ class System(Protocol):
     def leading(self, node: NodeId, group: GroupId, term: int) -> None: ...
     def may_be_wrong(self, group: GroupId) -> bool: ...
     def alarm(self, line: str) -> None: ...
+    def fault_alarm(self, node: NodeId, line: str) -> None: ...
     def kill(self, worker: Any, away_ms: int) -> None: ...

@@ -17,7 +17,7 @@ from collections import defaultdict
 from functools import partial
 
 from paramserver.consensus.core.interface import Entry, GroupId, NodeId
-from paramserver.consensus.runtime.interface import GroupListener, StateMachine
+from paramserver.consensus.runtime.interface import StateMachine
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.consensus.simulation.errors import Violated
@@ -67,8 +67,8 @@ class LocksLoad(SystemLoad):
         for client in self._clients:
             cluster.scheduler.after(100 * MS, client.start)
 
-    def machine(self, node: NodeId, group: GroupId) -> tuple[StateMachine, GroupListener]:
-        machine, listener = super().machine(node, group)
+    def watch_machine(self, node: NodeId, group: GroupId, machine: StateMachine) -> None:
+        super().watch_machine(node, group, machine)
         if isinstance(machine, CatalogueMachine):
 
             def checked_apply(entry: Entry) -> CommandResult:
@@ -77,7 +77,6 @@ class LocksLoad(SystemLoad):
                 return answer
 
             machine.apply = checked_apply  # type: ignore[method-assign]
-        return machine, listener
 
     def _applied(self, node: NodeId, index: int, locks: Locks) -> None:
         if index in self._states:

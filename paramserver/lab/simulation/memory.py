@@ -87,7 +87,8 @@ class WrongMemory:
         homes = next(sorted(spec.nodes.values()) for spec in cluster.groups if spec.group == group)
         hosts = [cluster.nodes[node] for node in homes]
         able = leads in homes and all(
-            host.running and not cluster.roster.impaired and not host.handles[group].distrusted for host in hosts
+            group in host.handles and not cluster.roster.impaired and not host.handles[group].distrusted
+            for host in hosts
         )
         target = leads if flip.leads else source.choice([node for node in homes if node != leads])
         machine = cluster.nodes[target].machines[group].inner if able and target is not None else None

@@ -16,8 +16,9 @@ from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.simulation.loop import VirtualLoop, virtual_loop
 from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.schedule import stream
-from paramserver.lab.simulation.calls import Caller, node_of
+from paramserver.lab.simulation.calls import Caller, address_of, node_of
 from paramserver.lab.simulation.interface import System
+from paramserver.lab.simulation.node import founders
 from paramserver.v1 import paramserver_pb2 as pb
 
 PAUSE_MS = (20, 400)
@@ -27,7 +28,7 @@ CALL_TIMEOUT_S = 2.0
 
 
 class SimulatedOperator:
-    """Sends random requests about these nodes and groups. The last of `nodes` starts without replicas."""
+    """Sends random requests about these nodes and groups. It first admits the last of `nodes`."""
 
     def __init__(self, system: System, nodes: Sequence[NodeId], groups: Sequence[GroupId]) -> None:
         self._system = system
@@ -70,7 +71,24 @@ class SimulatedOperator:
 
     # --- requests ---
 
+    async def admit_nodes(self) -> None:
+        """Add each node that is not a founder to the cluster, as `paramserver node add` does."""
+        members = founders(self._system.cluster.groups)
+        for node in self._nodes:
+            if node not in members:
+                await self._admit(node)
+
+    async def _admit(self, node: NodeId) -> None:
+        while not self._over:
+            self._asking = 1
+            response = await self._ask("add", pb.ReshapeRequest(add=pb.AddNode(node=node, address=address_of(node))))
+            self._asking = 0
+            if response is not None:
+                return
+            await asyncio.sleep(AGAIN_S)
+
     async def _run(self) -> None:
+        await self.admit_nodes()
         while not self._over:
             await asyncio.sleep(between(self._random, PAUSE_MS) / 1_000_000 * 1000)
             if self._over:

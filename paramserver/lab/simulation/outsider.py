@@ -13,12 +13,13 @@ from dataclasses import replace
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.loop import VirtualLoop, virtual_loop
-from paramserver.consensus.simulation.node import CLUSTER
 from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.calls import Caller, SimulatedNetwork, address_of
 from paramserver.lab.simulation.interface import System
+from paramserver.lab.simulation.node import founders
 from paramserver.model.spec import ModelSpec
+from paramserver.server.catalogue.bootstrap import cluster_id
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.cluster.discovery import Cluster as KnownCluster
 from paramserver.worker.cluster.discovery import NodeAddress
@@ -30,7 +31,7 @@ from paramserver.worker.errors import FailedPrecondition
 PAUSE_MS = (50, 800)
 PATIENCE_S = 2.0
 """The timeout of one attempt, which is needed because servers may be down."""
-ANOTHER = bytes(reversed(CLUSTER))
+ANOTHER = b"another cluster."
 FOLDERS = frozenset({b"emptied since..."})
 
 
@@ -42,6 +43,8 @@ class SimulatedOutsider:
         self._nodes = {node: NodeAddress(node, address_of(node)) for node in nodes}
         self._spec = replace(spec, name="stray")
         self._random = stream(system.cluster.seed, self.name)
+        groups = system.cluster.groups
+        self._same_id = cluster_id(founders(groups), "", len(groups) - 1)
         self._over = False
         scheduler = system.cluster.scheduler
 
@@ -69,7 +72,7 @@ class SimulatedOutsider:
     async def _run(self) -> None:
         while True:
             await asyncio.sleep(between(self._random, PAUSE_MS) * MS / 1_000_000)
-            cluster = self._random.choice((ANOTHER, CLUSTER))
+            cluster = self._random.choice((ANOTHER, self._same_id))
             try:
                 async with asyncio.timeout(PATIENCE_S):
                     await self._ask(KnownCluster(cluster, dict(self._nodes), {}, folders=FOLDERS))

@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import partial
 
 from paramserver.consensus.core.interface import Entry, GroupId, NodeId
-from paramserver.consensus.runtime.interface import GroupListener, StateMachine
+from paramserver.consensus.runtime.interface import StateMachine
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.consensus.simulation.errors import Violated
@@ -80,11 +80,10 @@ class RecipeLoad(SystemLoad):
         super().decided(model)
         self._recipe.views[model.view.number] = model.view
 
-    def machine(self, node: NodeId, group: GroupId) -> tuple[StateMachine, GroupListener]:
-        machine, listener = super().machine(node, group)
+    def watch_machine(self, node: NodeId, group: GroupId, machine: StateMachine) -> None:
+        super().watch_machine(node, group, machine)
         if isinstance(machine, ShardMachine):
             self._watch(node, machine)
-        return machine, listener
 
     def _watch(self, node: NodeId, machine: ShardMachine) -> None:
         apply, update, restore = machine.apply, machine._update, machine.restore
@@ -137,11 +136,11 @@ class RecipeLoad(SystemLoad):
     def stopped(self, node: NodeId) -> None:
         server = self._servers.get(node)
         if server is not None:
-            aggregators = (one for leader in server.shards.values() for one in leader._aggregators.values())
+            aggregators = (one for leader in server.parts.shards.values() for one in leader._aggregators.values())
             held = any(one and one.summed for each in aggregators for one in each._order.sums)
             self.cluster.counts["leaders killed between sum and apply"] += held
             staged = any(
-                any(one.staged) for leader in server.shards.values() for one in leader._machine.shards.values()
+                any(one.staged) for leader in server.parts.shards.values() for one in leader._machine.shards.values()
             )
             self.cluster.counts["leaders killed between staging and release"] += held and staged
         super().stopped(node)

@@ -1,369 +1,303 @@
-"""Runs the real server components (`server/assembly.py`) on a simulated disk, network and clock.
+"""Runs a server's real components on a simulated machine. It takes the place of `server/process.py` and `node.py`.
 
-A `SimulatedServer` lasts for one run of a node's process, and a restart creates a new instance. All work started by an
-RPC or a group listener runs on that instance's event loop.
+Every kind of simulation with servers uses `Server`, so all of them run the real start-up. A `node.ServerNode` or an
+`unattended.machines.Machine` supervises it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from functools import partial
-from typing import Any
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Coroutine, Sequence
+from functools import cache
+from typing import Any, Protocol
 
-from google.protobuf.message import Message
-
-from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
-from paramserver.consensus.runtime.interface import Applied, GroupListener, StateMachine
-from paramserver.consensus.simulation.errors import Violated
-from paramserver.consensus.simulation.loop import VirtualLoop, virtual_loop
-from paramserver.consensus.simulation.node import CLUSTER, DIRECTORY, SimulatedNode
+from paramserver.consensus.core.interface import GroupId, NodeId
+from paramserver.consensus.runtime import NodeRuntime
+from paramserver.consensus.runtime.interface import WorkerThreads
+from paramserver.consensus.runtime.options import RuntimeOptions
+from paramserver.consensus.simulation.host import SimulatedHost
 from paramserver.consensus.simulation.schedule import MS, stream
-from paramserver.lab.simulation.calls import Caller, Service, address_of, node_of
-from paramserver.lab.simulation.interface import System
-from paramserver.net.identity import ClusterIdentity, Metadata, checker
+from paramserver.consensus.transport.grpc.introduction import Introductions
+from paramserver.consensus.transport.grpc.service import PeerService
+from paramserver.consensus.transport.sockets.wire import Origin
+from paramserver.lab.simulation.calls import Caller, Service
+from paramserver.lab.simulation.line import Hosts, Line
+from paramserver.lab.simulation.loop import threadless_loop
+from paramserver.lab.simulation.transport import HandshakingTransport, MachineCalls
+from paramserver.net.identity import Metadata, checker
 from paramserver.server import assembly
-from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
+from paramserver.server.alarms import Alarms
+from paramserver.server.catalogue.bootstrap import data_groups, layout
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.catalogue.state import ModelRecord, NodeRecord
-from paramserver.server.hosting import HostedDirectory
+from paramserver.server.config import NodeConfig
+from paramserver.server.disk import Disk
+from paramserver.server.features import announcement
+from paramserver.server.known_answers import known_answers
+from paramserver.server.membership import lobby
+from paramserver.server.membership.application import Surroundings
+from paramserver.server.membership.member import Member
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.fault_alarms import FaultAlarms
 from paramserver.server.observe.resource_usage import ResourceUsage
 from paramserver.server.rpc.admin import ServerInfo, StatusSources
 from paramserver.server.rpc.calls import MethodHandlers
-from paramserver.server.rpc.freshness import Confirmation
-from paramserver.server.rpc.groups import Hosted
-from paramserver.server.rpc.unary_client import Answer, UnaryClient
 from paramserver.server.security.clock import ClusterClock
-from paramserver.server.shard.leader.leader import ShardLeader
-from paramserver.v1 import paramserver_pb2 as pb
+
+OpenRuntime = Callable[[NodeConfig, Disk, HandshakingTransport], tuple[NodeRuntime, WorkerThreads]]
+"""Creates a server's consensus runtime on its machine's simulated threads, log writer and clock."""
 
 
-class Watched(CatalogueMachine):
-    """The metadata group's state machine, extended to report every changed model to the simulation."""
+class Environment(Hosts, Protocol):
+    """What a server needs of the simulated world."""
 
-    def __init__(self, data_groups: tuple[GroupId, ...], system: System) -> None:
-        super().__init__(data_groups)
-        self._system = system
+    seed: int
+    runtime_options: RuntimeOptions
+    observe_s: float
+    """The interval of the work that a real server does every second, such as comparing the replicas' states."""
+    target_patience_s: float
+    """How long a move waits for a silent target."""
 
-    def _put(self, model: ModelRecord) -> None:
-        super()._put(model)
-        self._system.decided(model)
-
-
-class InLoop:
-    """Wraps a group listener so that its callbacks run on the node's event loop and can create tasks."""
-
-    def __init__(self, loop: VirtualLoop, owner: GroupListener) -> None:
-        self._loop = loop
-        self._owner = owner
-
-    def leading(self, term: int) -> None:
-        with self._loop.running():
-            self._owner.leading(term)
-
-    def deposed(self, term: int) -> None:
-        with self._loop.running():
-            self._owner.deposed(term)
-
-    def leader_changed(self, leader: ReplicaId, term: int) -> None:
-        with self._loop.running():
-            self._owner.leader_changed(leader, term)
-
-    def applied(self, batch: Sequence[Applied]) -> None:
-        with self._loop.running():
-            self._owner.applied(batch)
-
-    def restored(self, index: int) -> None:
-        with self._loop.running():
-            self._owner.restored(index)
-
-    def handing_over(self, to: ReplicaId) -> None:
-        with self._loop.running():
-            self._owner.handing_over(to)
-
-    def drained(self) -> bool:
-        with self._loop.running():
-            return self._owner.drained()
-
-    def note(self) -> bytes:
-        with self._loop.running():
-            return self._owner.note()
-
-    def noted(self, replica: ReplicaId, note: bytes) -> None:
-        with self._loop.running():
-            self._owner.noted(replica, note)
+    def new_catalogue(self, groups: tuple[GroupId, ...]) -> CatalogueMachine: ...
+    def service(self, machine: NodeId) -> Service | None: ...
+    def transport(self, machine: NodeId) -> HandshakingTransport | None: ...
+    def is_silent(self, machine: NodeId) -> bool: ...
+    def line(self, line: Line) -> None: ...
+    def resolve(self, addresses: Sequence[str]) -> list[str]: ...
+    def machine_at(self, address: str) -> NodeId: ...
+    def leading(self, server: Server, group: GroupId, term: int) -> None: ...
+    def alarm(self, line: str) -> None: ...
+    def fault_alarm(self, server: Server, line: str) -> None: ...
 
 
-class SimulatedUnaryClient(UnaryClient):
-    """A client for unary calls to other nodes over the simulated network."""
-
-    def __init__(self, caller: Caller, named: Callable[[], Metadata]) -> None:
-        super().__init__(named=named)
-        self._caller = caller
-
-    async def call(
-        self,
-        address: str,
-        method: str,
-        request: Message,
-        answer: type[Answer],
-        timeout_s: float,
-        *,
-        patient: bool = False,
-        any_cluster: bool = False,
-        cluster: ClusterIdentity | None = None,
-    ) -> Answer:
-        name, metadata = method.removeprefix("/paramserver.v1."), () if any_cluster else self._named()
-        return answer.FromString(
-            await self._caller.unary(node_of(address), name, request.SerializeToString(), timeout_s, metadata)
-        )
-
-    async def exchange(
-        self, address: str, method: str, request: Message, answer: type[Answer], timeout_s: float
-    ) -> Answer:
-        data = request.SerializeToString()
-        return answer.FromString(await self._caller.unary(node_of(address), method, data, timeout_s, self._named()))
+_known_answers = cache(known_answers)
 
 
-class _Everybody:
-    """A mock of `hosting.Peers`. All simulated nodes can already reach each other."""
-
-    async def admit(self, node: NodeId, address: str, uuid: bytes) -> None:
-        return None
-
-    async def dismiss(self, node: NodeId) -> None:
-        return None
+def announced_features(*, start_closed: bool = False) -> dict[str, bytes]:
+    """Return what a server of this release announces in its handshakes."""
+    return announcement(_known_answers(), start_closed=start_closed)
 
 
-class _Folder:
-    """A mock of `hosting.HostedDirectory`. The simulated node scans its own disk for replicas."""
+class _NoLock:
+    """A simulated machine runs one process at a time."""
 
-    joined = True
-    activated = True
-    founding = b""
-    founded_ms = 0
+    def __init__(self, _directory: str) -> None: ...
 
-    def __init__(self, uuid: bytes) -> None:
-        self.uuid = uuid
-
-    def activate(self, admitted_at: int) -> None:
-        return None
-
-    def record_founding(self, founding: bytes, founded_ms: int) -> None:
-        return None
+    def release(self) -> None: ...
 
 
-class _Runtime:
-    """The part of `NodeRuntime` that servers use. It delegates to the simulated node, which tracks its replicas."""
+class Process:
+    """One run of a machine's process, which has an event loop and serves calls."""
 
-    creations: Mapping[GroupId, Any] = {}
+    service: Service
 
-    def __init__(self, server: SimulatedServer, host: SimulatedNode) -> None:
-        self._server = server
+    def __init__(self, world: Environment, host: SimulatedHost) -> None:
+        self._world = world
         self._host = host
-
-    @property
-    def groups(self) -> Mapping[GroupId, Any]:
-        return self._host.handles
-
-    def create_replica(
-        self,
-        *,
-        group: GroupId,
-        replica: ReplicaId,
-        configuration: Configuration,
-        machine: StateMachine,
-        listener: GroupListener,
-        done: Callable[[Any], None],
-        **_: Any,
-    ) -> None:
-        self._server.made = machine, self._server.in_loop(group, listener)
-        self._host.create_replica(group, replica, configuration, done)
-        self._server.made = None
-
-    def delete_replica(self, group: GroupId, replica: ReplicaId, done: Callable[[Any], None]) -> None:
-        self._host.delete_replica(group, replica, done)
-
-    def avoid(self, nodes: Iterable[NodeId]) -> None:
-        """Do nothing. In the simulation, only elections and the operator choose leaders."""
-
-
-async def _at_once(work: Callable[[], None]) -> None:
-    work()
-
-
-class SimulatedServer:
-    def __init__(self, system: System, node: NodeId, layout: Mapping[GroupId, Configuration]) -> None:
-        self._system = system
-        self._node = node
-        self._host = system.cluster.nodes[node]
-        self.life = self._host.life
-        self.made: tuple[StateMachine, GroupListener] | None = None
-        """The state machine and listener of the replica that is being created."""
-        host, scheduler = self._host, system.cluster.scheduler
+        life = host.life
 
         def later(delay_us: int, action: Callable[[], None]) -> None:
-            # Drop a response that arrives after the process has restarted.
-            if host.life == self.life:
+            if host.life == life:  # A response may arrive after the process has restarted.
                 host.later(delay_us, "", action)
 
-        self.loop = virtual_loop(later, lambda: scheduler.now_us)
-        addresses = {peer: address_of(peer) for peer in system.cluster.nodes}
-        identity = ClusterIdentity(CLUSTER, self._known_uuids())
-        caller = Caller(
-            system.cluster,
-            f"n{node}",
-            stream(system.cluster.seed, f"calls of node {node}.{self.life}"),
-            later=later,
-            service=system.service,
-            keep=system.line,
+        self.loop = threadless_loop(later, lambda: world.scheduler.now_us)
+        self.random_bytes = stream(world.seed, f"bytes of machine {host.node}.{life}").randbytes
+        source = stream(world.seed, f"calls of machine {host.node}.{life}")
+        self._caller = Caller(
+            world, f"n{host.node}", source, later=later, service=world.service, keep=world.line, find=world.machine_at
         )
-        runtime: Any = _Runtime(self, host)
-        self.catalogue = Watched(tuple(group for group in layout if group != CATALOGUE_GROUP), system)
-        counters, directory = Counters(), self._data_directory()
+        self._surroundings = Surroundings(expand=world.resolve)
+
+    def _unary(self, named: Callable[[], Metadata] = tuple) -> MachineCalls:
+        return MachineCalls(self._caller, self._host.node, self._world.is_silent, named)
+
+    def run(self) -> Coroutine[Any, Any, None]:
+        raise NotImplementedError
+
+    def start(self, ended: Callable[[Exception | None], None]) -> None:
+        """Call `run`. `ended` receives its error, if any, in an event of its own after the loop's current callbacks."""
+
+        async def supervise() -> None:
+            ending: Exception | None = None
+            try:
+                await self.run()
+            except Exception as error:
+                ending = error
+            self._host.later(0, "", lambda: ended(ending))
+
+        with self.loop.running():
+            self.loop.create_task(supervise(), name="main")
+
+
+class Applicant(Process):
+    """A server with `--join-cluster` that has no number yet."""
+
+    def __init__(
+        self,
+        world: Environment,
+        host: SimulatedHost,
+        config: NodeConfig,
+        now_s: Callable[[], float],
+        features: dict[str, bytes],
+    ) -> None:
+        super().__init__(world, host)
+        host.filesystem.mkdir(config.data_dir)
+        self._lobby = lobby.Lobby(
+            config,
+            host.filesystem,
+            self._unary(),
+            self._surroundings,
+            features=features,
+            now_s=now_s,
+            random_bytes=self.random_bytes,
+        )
+        self.service = Service(self.loop, self._lobby.handlers())
+
+    async def run(self) -> None:
+        await self._lobby.run()
+        await asyncio.sleep(0.05)  # The last response is still on its way.
+
+
+class Server(Process):
+    """A server with a number. `features` is its announcement, and `memory` the bytes that it may use, or 0."""
+
+    def __init__(
+        self,
+        world: Environment,
+        host: SimulatedHost,
+        config: NodeConfig,
+        now_s: Callable[[], float],
+        *,
+        features: dict[str, bytes],
+        memory: int,
+        open_runtime: OpenRuntime,
+    ) -> None:
+        super().__init__(world, host)
+        self.config = config
+        self._now_s = now_s
+        self.has_begun = False
+        """Whether the start-up has come far enough to start the replicas."""
+        self.is_ready = False
+        self.disk = disk = Disk.open(config, host.filesystem, take_lock=_NoLock, random_bytes=self.random_bytes)
+        identity, incarnation, unary = disk.identity, disk.recovery.incarnation, self._unary(disk.named)
+        introductions = Introductions(
+            identity,
+            incarnation=incarnation,
+            members=disk.listed.addresses,
+            known_answers=features,
+            life=disk.life,
+        )
+        introductions.peer_port = 1
+        self.transport = HandshakingTransport(
+            world.network,
+            host.node,
+            Origin(identity.cluster, identity.node, identity.uuid, incarnation),
+            introductions,
+            addresses=disk.listed.addresses,
+            unary=unary,
+            peer_on=world.transport,
+        )
+        self.runtime, threads = open_runtime(config, disk, self.transport)
+        self._member = Member(
+            config,
+            disk,
+            self.transport,
+            unary,
+            features=features,
+            surroundings=self._surroundings,
+            now_s=now_s,
+            random_bytes=self.random_bytes,
+        )
+        counters = Counters()
+        self._assemble(threads, counters, memory)
+        self._member.attach(self.parts)
+        calls = MethodHandlers(counters, check=checker(disk.cluster, config.address))
+        peers = PeerService(introductions=introductions, dropped=Counter())
+        self.service = Service(self.loop, (*self.parts.handlers(calls, calls), peers.handlers()))
+
+    def _assemble(self, threads: WorkerThreads, counters: Counters, memory: int) -> None:
+        world, config, disk, runtime = self._world, self.config, self.disk, self.runtime
         self._usage = ResourceUsage(
-            host.runtime,
-            peers=lambda: addresses.keys() - {node},
-            connected=lambda: {peer for peer in addresses if system.cluster.network.connections.epoch(node, peer)},
-            times=lambda: (scheduler.now_us / 1e6, host.cpu_running_ms / 1000),
+            runtime,
+            peers=lambda: self.parts.groups.addresses.keys() - {config.node},
+            connected=lambda: self.transport.connected,
+            times=lambda: (self.loop.time(), self._host.cpu_running_ms / 1000),
         )
-        self._fault_alarms = FaultAlarms(DIRECTORY, host.runtime.fitness.formed_here)
-        self._parts = assembly.Assembly(
+        self._fault_alarms = FaultAlarms(config.data_dir, runtime.fitness.formed_here)
+        self.parts: assembly.Assembly = assembly.Assembly(
             identity=ServerInfo(
-                node=node,
-                address=address_of(node),
-                cluster=CLUSTER,
-                node_uuid=directory.uuid,
-                incarnation=self.life,
+                node=config.node,
+                address=config.address,
+                cluster=disk.identity.cluster,
+                node_uuid=disk.identity.uuid,
+                incarnation=disk.recovery.incarnation,
                 version="simulated",
-                durability="fsync",
-                zone=system.zone_of(node),
+                durability=config.durability,
+                zone=config.zone,
+                machine=config.machine,
+                protocol=config.protocol,
+                memory_capacity=memory,
             ),
-            catalogue=self.catalogue,
+            catalogue=world.new_catalogue(data_groups(config.members, config.groups)),
             execution=assembly.Execution(
                 runtime=runtime,
-                threads=host.threads,
-                now_ms=lambda: scheduler.now_us // MS,
-                wall=ClusterClock(local=lambda: scheduler.now_us / 1e6),
+                threads=threads,
+                now_ms=lambda: world.scheduler.now_us // MS,
+                wall=ClusterClock(local=self._now_s),
             ),
-            storage=assembly.Storage(directory=directory, save=self._save, run_blocking=_at_once),
-            network=assembly.Network(
-                addresses=addresses,
-                peers=_Everybody(),
-                unary=SimulatedUnaryClient(caller, identity.metadata),
-                members=lambda: {peer: NodeRecord(peer, address, uuid_of(peer)) for peer, address in addresses.items()},
-            ),
+            storage=self._member.storage(),
+            network=self._member.network(),
             observers=assembly.Observers(
                 counters=counters,
-                on_alarm=system.alarm,
-                on_leading=lambda group, term: system.leading(node, group, term),
+                on_alarm=world.alarm,
+                on_leading=lambda group, term: world.leading(self, group, term),
                 status=StatusSources(
-                    alarms=self._fault_alarms.lines, disk_full=host.runtime.disk_full, pace=self._usage.now
+                    alarms=lambda: [*self._fault_alarms.lines(), *self._alarms.lines()],
+                    disk_full=runtime.disk_full,
+                    pace=self._usage.now,
                 ),
             ),
-            options=self._options(layout),
+            options=assembly.Options(
+                layout=layout(config.members, config.groups),
+                lease_ms=config.lease_ms,
+                leader=config.leader_options(),
+                target_patience_s=world.target_patience_s,
+                heal_after_s=config.heal_after,
+                start_closed=config.start_closed,
+            ),
         )
-        self.shards = self._parts.shards
-        self._check_confirmations()
-        calls = MethodHandlers(counters, check=checker(lambda: identity, address_of(node)))
-        self.service = Service(self.loop, self._parts.handlers(calls, calls))
+        self._alarms = Alarms(
+            config=config,
+            groups=self.parts.groups,
+            introductions=self.transport.introductions,
+            removed=lambda: self.parts.hosting.removed,
+            others=lambda: [*self._member.alarms(), *self.parts.catalogue_leader.troubles()],
+        )
 
-    def _check_confirmations(self) -> None:
-        """Check that each confirmation covers what any replica had applied when the read arrived.
+    async def run(self) -> None:
+        """Raises `CannotStart` or `Excluded`, as a real server does."""
+        await self._member.remember()
+        self._observing = asyncio.create_task(self._observe(), name="observing")
+        await self._member.run(begin=self._begin, ready=self._announce)
 
-        A client could notice a violation (R9 shared-confirmations) only if its request overtook the confirmation.
-        """
-        confirm_all, hosts = self._parts.freshness.confirm_all, self._system.cluster.nodes
+    def _begin(self) -> None:
+        self.parts.hosting.begin()
+        self.runtime.start()
+        self._host.keep_ticking(self.runtime, self._world.runtime_options.tick_ms)
+        self.has_begun = True
 
-        def applied(group: GroupId) -> int:
-            return max(
-                one.handles[group].readable_index() or 0 if group in one.handles else 0 for one in hosts.values()
-            )
+    def _announce(self) -> None:
+        self.is_ready = True
+        introductions = self.transport.introductions
+        if introductions.refusals and not introductions.confirmed and not self.parts.catalogue_leader.leads:
+            self._world.alarm(f"node {self.config.node} reports that it is ready, although no peer accepts it")
 
-        async def checked(groups: Collection[GroupId]) -> dict[GroupId, Confirmation]:
-            least = {group: applied(group) for group in groups}
-            found = await confirm_all(groups)
-            for group, index in least.items():
-                if found[group].index < index:
-                    stale = f"node {self._node} confirmed index {found[group].index} of group {group} for a read"
-                    self._host.later(0, "", partial(_violated, f"{stale} that arrived after index {index} was applied"))
-            return found
-
-        vars(self._parts.freshness).update(confirm_all=checked)
-
-    def _data_directory(self) -> HostedDirectory:
-        return _Folder(uuid_of(self._node))
-
-    def _known_uuids(self) -> frozenset[bytes]:
-        return frozenset(map(uuid_of, self._system.cluster.nodes))
-
-    def _options(self, layout: Mapping[GroupId, Configuration]) -> assembly.Options:
-        return assembly.Options(layout=layout, lease_ms=self._system.lease_ms, leader=self._system.leader_options)
-
-    def begin(self) -> None:
-        """Start managing this node's replicas. This is called after the node has added all replicas that it found on
-        its disk.
-        """
-        with self.loop.running():
-            self._parts.hosting.begin()
-            directory = self._system.directories.get(self._node)
-            if directory is not None:
-                self.loop.create_task(self._parts.hosting.remember(directory), name="remember")
-
-    def observe(self) -> list[str]:
-        """Measure the volume, as a real server does periodically, and return the alarms that have begun."""
-        self._usage.measure_volume()
-        return self._fault_alarms.log_changes()
-
-    def status(self) -> pb.NodeStatus:
-        return self._parts.admin.status_now(pb.StatusRequest(brief=True))
-
-    def machine(self, group: GroupId) -> tuple[StateMachine, GroupListener]:
-        """Return the state machine and listener for a replica that is being created or recovered from disk."""
-        if self.made is not None:
-            return self.made
-        replica = self._system.cluster.roster.hosted(self._node, group)
-        machine, listener = self._parts.new_replica(group, replica)
-        handle: Any = _Handle(self._host.handles, group)
-        self._parts.groups.hosted[group] = Hosted(group, replica, handle, machine)
-        return machine, self.in_loop(group, listener)
-
-    def in_loop(self, group: GroupId, listener: GroupListener) -> InLoop:
-        """Wrap a new replica's listener, and start comparing the replica's state with its peers."""
-        if group in self.shards:
-            self._compare_states(group, self.shards[group])
-        return InLoop(self.loop, listener)
-
-    def _compare_states(self, group: GroupId, leader: ShardLeader) -> None:
-        """Periodically call `tick`, which compares the replica's state with its peers. Stop when the replica leaves
-        this node.
-        """
-        if self.shards.get(group) is not leader:
-            return
-        with self.loop.running():
-            leader.tick(self._system.cluster.scheduler.now_us // MS)
-        self._host.later(self._system.compare_ms * MS, "", lambda: self._compare_states(group, leader))
-
-    def _save(self, told: pb.Directory) -> None:
-        self._system.directories[self._node] = told
-
-
-def _violated(message: str) -> None:
-    """Fail the run from outside an RPC, whose handler would turn the exception into an error for the client."""
-    raise Violated(message)
-
-
-def uuid_of(node: NodeId) -> bytes:
-    return bytes(15) + bytes((node,))
-
-
-class _Handle:
-    """A proxy for a group's handle, which does not exist until the group has been added."""
-
-    def __init__(self, handles: Mapping[GroupId, Any], group: GroupId) -> None:
-        self._handles = handles
-        self._group = group
-
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._handles[self._group], name)
+    async def _observe(self) -> None:
+        """Do a real server's work of every second."""
+        while True:
+            self._usage.measure_volume()
+            for line in self._fault_alarms.log_changes():
+                self._world.fault_alarm(self, line)
+            for leader in tuple(self.parts.shards.values()):
+                leader.tick(self._world.scheduler.now_us // MS)
+            await asyncio.sleep(self._world.observe_s)

@@ -16,12 +16,13 @@ from dataclasses import replace
 from functools import partial
 
 from paramserver.common.checksum import digest
-from paramserver.consensus.core.interface import Configuration, GroupId, NodeId
-from paramserver.consensus.runtime.interface import GroupListener, StateMachine
+from paramserver.consensus.core.interface import GroupId, NodeId
+from paramserver.consensus.runtime.interface import StateMachine
 from paramserver.consensus.simulation.case import Case, draw_options
 from paramserver.consensus.simulation.cluster import Cluster
+from paramserver.consensus.simulation.disk import DiskLimits
 from paramserver.consensus.simulation.errors import Violated
-from paramserver.consensus.simulation.node import SimulatedNode
+from paramserver.consensus.simulation.node import Owner, SimulatedNode, SimulationContext
 from paramserver.consensus.simulation.plans import draw_faults
 from paramserver.consensus.simulation.profile import draw_profile
 from paramserver.consensus.simulation.report import Report
@@ -35,20 +36,22 @@ from paramserver.lab.simulation.elastic import ElasticSteps, WholeSteps, draw_ab
 from paramserver.lab.simulation.line import Line, Lines
 from paramserver.lab.simulation.member import SimulatedMember
 from paramserver.lab.simulation.models import draw_codecs, draw_spec, shard_digest
+from paramserver.lab.simulation.node import ServerNode
 from paramserver.lab.simulation.operator import SimulatedOperator
 from paramserver.lab.simulation.outsider import SimulatedOutsider
 from paramserver.lab.simulation.reference import Training
-from paramserver.lab.simulation.server import SimulatedServer
+from paramserver.lab.simulation.server import Server
 from paramserver.lab.simulation.worker import SimulatedWorker, draw_deaths
 from paramserver.model.spec import Mode
-from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, layout
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.records import Move
+from paramserver.server.catalogue.placement.replica_moves import TARGET_PATIENCE_S
 from paramserver.server.catalogue.state import ModelRecord
+from paramserver.server.config import NodeConfig
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.results import Updated
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.transport.retry import JITTER
 
 STEPS_AFTER = 4
@@ -60,9 +63,9 @@ class SystemLoad:
     fixed_steps: type[Training] = WholeSteps
     """The reference run of a model with fixed ranks."""
     changer: type[SimulatedChanger] = SimulatedChanger
-    server_type: type[SimulatedServer] = SimulatedServer
-    compare_ms = 1000
-    """How often replicas compare their states."""
+    observe_ms = 1000
+    """How often servers compare their replicas' states and check for alarms."""
+    target_patience_s = TARGET_PATIENCE_S
     counted: tuple[str, ...] = (
         "pushes_repeated",
         "pushes_duplicate",
@@ -112,9 +115,9 @@ class SystemLoad:
         self._stalls = draw_absences(source, workers, load_ms) if elastic else []
         self._count = workers
         self._seed = seed
-        self.directories: dict[NodeId, pb.Directory] = {}
-        self._servers: dict[NodeId, SimulatedServer] = {}
-        self._all_servers: list[SimulatedServer] = []
+        self._servers: dict[NodeId, Server] = {}
+        """The latest server of each node, even if it has exited."""
+        self._all_servers: list[Server] = []
         """Every server instance so far. The references keep the garbage collector from finalizing interrupted tasks
         during the run.
         """
@@ -143,26 +146,14 @@ class SystemLoad:
 
     # --- Application ------------------------------------------------------------------------------------------------
 
-    def machine(self, node: NodeId, group: GroupId) -> tuple[StateMachine, GroupListener]:
-        machine, listener = self._server(node).machine(group)
-        if isinstance(machine, ShardMachine) and isinstance(self.training, ElasticSteps):
-            watch(machine, self._counted)
-        return machine, listener
+    def new_node(self, node: NodeId, context: SimulationContext, owner: Owner, disk: DiskLimits) -> SimulatedNode:
+        return ServerNode(node, context, owner, disk, self)
 
     def _counted(self, result: Updated) -> None:
         training = self._courses[result.model].training
         if isinstance(training, ElasticSteps):
             training.counted(result)
         self.cluster.counts[f"contributions of {result.contributors.bit_count()} ranks"] += 1
-
-    def _server(self, node: NodeId) -> SimulatedServer:
-        """Return the node's server, creating a new instance if the node has restarted."""
-        server = self._servers.get(node)
-        if server is None or server.life != self.cluster.nodes[node].life:
-            layout = {spec.group: spec.configuration for spec in self.cluster.groups}
-            server = self._servers[node] = self.server_type(self, node, layout)
-            self._all_servers.append(server)
-        return server
 
     def begin(self, cluster: Cluster) -> None:
         # Seed the global generator that retry back-offs use.
@@ -192,7 +183,7 @@ class SystemLoad:
         return (SimulatedMember if self.training.spec.mode is Mode.ROUNDS else SimulatedWorker)(self, rank)
 
     def running(self, node: SimulatedNode) -> None:
-        self._server(node.node).begin()
+        """Do nothing, because a server starts its replicas itself."""
 
     def stopped(self, node: NodeId) -> None:
         self._add_counters(node)
@@ -201,7 +192,7 @@ class SystemLoad:
     def _add_counters(self, node: NodeId) -> None:
         server = self._servers.get(node)
         if server is not None:
-            for leader in server.shards.values():
+            for leader in server.parts.shards.values():
                 for name in self.counted:
                     self.cluster.counts[name.replace("_", " ")] += leader.counters[name]
 
@@ -249,7 +240,7 @@ class SystemLoad:
         leader = self.cluster.leader_of(CATALOGUE_GROUP)
         if leader is None or leader not in self._servers:
             return ["a leader of group 0"]
-        catalogue = self._servers[leader].catalogue
+        catalogue = self._servers[leader].parts.catalogue
         now = catalogue.named(self.training.spec.name)
         waiting = [f"model {model.model} to be loaded" for model in catalogue.models.values() if model.loading]
         waiting += [f"groups {sorted(gone.groups)} to delete model {gone.model}" for gone in catalogue.leaving.values()]
@@ -261,7 +252,9 @@ class SystemLoad:
         leader = self.cluster.leader_of(CATALOGUE_GROUP) if self._changing else None
         if leader is None or leader not in self._servers:
             return []
-        return [f"{model.pinned} to end" for model in self._servers[leader].catalogue.models.values() if model.pinned]
+        return [
+            f"{model.pinned} to end" for model in self._servers[leader].parts.catalogue.models.values() if model.pinned
+        ]
 
     def _underway(self) -> list[str]:
         """Describe the operator's unfinished requests. Return an empty list while some nodes have not recovered from
@@ -274,7 +267,7 @@ class SystemLoad:
         leader = self.cluster.leader_of(CATALOGUE_GROUP)
         if leader is None or leader not in self._servers:
             return ["a leader of group 0"]
-        placement = self._servers[leader].catalogue.placement
+        placement = self._servers[leader].parts.catalogue.placement
         stuck = [move for move in placement.moves.values() if self._is_kept_out(move)]
         moves = [
             f"move {move.move} of group {move.group} to node {move.to_node}"
@@ -369,18 +362,26 @@ class SystemLoad:
 
     def _highest(self, model: int) -> int:
         """Return the highest version of any of the model's blocks on any server."""
-        machines = [leader._machine for server in self._servers.values() for leader in server.shards.values()]
+        machines = [leader._machine for server in self._servers.values() for leader in server.parts.shards.values()]
         return max((one.shards[model].highest_version for one in machines if model in one.shards), default=0)
 
     # --- callbacks for simulated servers and clients ---
 
-    def zone_of(self, node: NodeId) -> str:
-        return ""
+    def flags_of(self, common: NodeConfig) -> NodeConfig:
+        """Return the flags of the server `common.node`. A workload may change the ones that all workloads use."""
+        return common
+
+    def started(self, server: Server) -> None:
+        self._servers[server.config.node] = server
+        self._all_servers.append(server)
+
+    def watch_machine(self, node: NodeId, group: GroupId, machine: StateMachine) -> None:
+        """Add the workload's checks to the state machine of a replica that is starting."""
+        if isinstance(machine, ShardMachine) and isinstance(self.training, ElasticSteps):
+            watch(machine, self._counted)
 
     def service(self, node: NodeId) -> Service | None:
-        server = self._servers.get(node)
-        host = self.cluster.nodes[node]
-        return server.service if server is not None and host.running and server.life == host.life else None
+        return self._servers[node].service if self.cluster.nodes[node].running else None
 
     def line(self, line: Line) -> None:
         self._lines.add(line)
@@ -426,6 +427,9 @@ class SystemLoad:
     def alarm(self, line: str) -> None:
         raise Violated(f"alarm: {line}")
 
+    def fault_alarm(self, node: NodeId, line: str) -> None:
+        self.cluster.trace.add(f"n{node}", f"alarm: {line}")
+
     def kill(self, worker: SimulatedWorker, away_ms: int) -> None:
         if self._healed:
             return
@@ -435,18 +439,10 @@ class SystemLoad:
         self.cluster.scheduler.after(away_ms * MS, lambda: worker.start() if worker.life == life else None)
 
 
-def lay_out(nodes: Sequence[NodeId]) -> tuple[GroupSpec, ...]:
-    """Place groups as the bootstrap does.
-
-    The metadata group is on the first five nodes. There are as many data groups as nodes, and each data group is on
-    three consecutive nodes.
-    """
-    homes = [tuple(nodes[:5])]
-    homes += [tuple(nodes[(place + i) % len(nodes)] for i in range(min(3, len(nodes)))) for place in range(len(nodes))]
-    return tuple(
-        GroupSpec(CATALOGUE_GROUP + number, Configuration(voters), {voter: voter for voter in voters})
-        for number, voters in enumerate(homes)
-    )
+def lay_out(nodes: Sequence[NodeId], groups: int = 0) -> tuple[GroupSpec, ...]:
+    """Return the groups of a cluster that these nodes found. By default, there is one data group per node."""
+    first = layout(dict.fromkeys(nodes, ""), groups)
+    return tuple(GroupSpec(group, one, {voter: voter for voter in one.voters}) for group, one in first.items())
 
 
 def draw_system_case(seed: int, *, nodes: int | None = None) -> Case:
@@ -473,7 +469,7 @@ def run_system_case(
 ) -> Report:
     """Run the complete system. The same case always gives the same report and trace hash.
 
-    `SystemLoad` describes the options. With `reshaped`, the last node starts without replicas.
+    `SystemLoad` describes the options. With `reshaped`, the last node joins later, without replicas.
     """
     load = SystemLoad(
         seed=case.seed,
@@ -488,7 +484,7 @@ def run_system_case(
 
 
 def run_load(case: Case, load: SystemLoad, *, spare: bool = False) -> Report:
-    """Run a workload on the case's cluster. With `spare`, the last node starts without replicas."""
+    """Run a workload on the case's cluster. With `spare`, the last node joins later, without replicas."""
     cluster = Cluster(
         seed=case.seed,
         nodes=case.node_ids,

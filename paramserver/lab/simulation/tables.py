@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 
 from paramserver.consensus.core.interface import Entry, GroupId, NodeId, Payload
-from paramserver.consensus.runtime.interface import GroupListener, Outcome, StateMachine
+from paramserver.consensus.runtime.interface import Outcome, StateMachine
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.consensus.simulation.errors import Violated
@@ -52,12 +52,11 @@ class TableLoad(SystemLoad):
         self.tables = TableRun(self._seed, tables, len(cluster.groups) - 1, cluster.counts)
         super().begin(cluster)
 
-    def machine(self, node: NodeId, group: GroupId) -> tuple[StateMachine, GroupListener]:
-        machine, listener = super().machine(node, group)
+    def watch_machine(self, node: NodeId, group: GroupId, machine: StateMachine) -> None:
+        super().watch_machine(node, group, machine)
         if isinstance(machine, ShardMachine):
             self._watch_rows(node, machine)
             self._ambush_between_pieces(node, group)
-        return machine, listener
 
     def _watch_rows(self, node: NodeId, machine: ShardMachine) -> None:
         apply, restore, snapshot = machine.apply, machine.restore, machine.snapshot
@@ -141,8 +140,8 @@ class TableLoad(SystemLoad):
 
     def _ambush_between_pieces(self, node: NodeId, group: GroupId) -> None:
         """Occasionally kill the leader between the log entries (pieces) of one update. Sometimes kill a rank too."""
-        cluster, source, host, server = self.cluster, self._ambushes, self.cluster.nodes[node], self._server(node)
-        leader = server.shards[group]
+        cluster, source, host, server = self.cluster, self._ambushes, self.cluster.nodes[node], self._servers[node]
+        leader = server.parts.shards[group]
         propose, delayed = leader.propose, list[Callable[[], None]]()
 
         def propose_slowly(payload: Payload, crc: int, done: Callable[[Outcome], None]) -> None:

@@ -18,7 +18,7 @@ from dataclasses import replace
 
 from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import GroupId, NodeId
-from paramserver.consensus.runtime.interface import GroupListener, StateMachine
+from paramserver.consensus.runtime.interface import StateMachine
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.cluster import Cluster, SimulationOptions
 from paramserver.consensus.simulation.errors import Violated
@@ -104,7 +104,7 @@ class ImpatientWorker(SimulatedWorker):
 
 class TrainingLoad(SystemLoad):
     fixed_steps = Training
-    compare_ms = 100
+    observe_ms = 100
     counted = (*SystemLoad.counted, "digests_compared", "digests_unequal", "blocks_scrubbed", "replicas_rebuilt")
 
     def __init__(self, *, seed: int, load_ms: int, flips: Sequence[MemoryFlip] = ()) -> None:
@@ -117,11 +117,10 @@ class TrainingLoad(SystemLoad):
     def _new_worker(self, rank: int) -> SimulatedWorker:
         return ImpatientWorker(self, rank)
 
-    def machine(self, node: NodeId, group: GroupId) -> tuple[StateMachine, GroupListener]:
-        made = super().machine(node, group)
-        if (leader := self._server(node).shards.get(group)) is not None:
+    def watch_machine(self, node: NodeId, group: GroupId, machine: StateMachine) -> None:
+        super().watch_machine(node, group, machine)
+        if (leader := self._servers[node].parts.shards.get(group)) is not None:
             self._watch_reads(node, leader)
-        return made
 
     def _watch_reads(self, node: NodeId, leader: ShardLeader) -> None:
         read = leader.read

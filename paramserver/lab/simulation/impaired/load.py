@@ -9,7 +9,6 @@ from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.consensus.simulation.errors import Violated
-from paramserver.consensus.simulation.node import SimulatedNode
 from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.schedule import MS
 from paramserver.lab.simulation.impaired.clients import Client, Creator, Locker, SteadyTraining, Trainer
@@ -27,7 +26,6 @@ from paramserver.lab.simulation.impaired.scenario import (
 from paramserver.lab.simulation.impaired.script import Script
 from paramserver.lab.simulation.impaired.stranded import Stranded
 from paramserver.lab.simulation.reference import Training
-from paramserver.lab.simulation.server import SimulatedServer
 from paramserver.lab.simulation.system import SystemLoad, lay_out
 from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import sgd
@@ -49,6 +47,8 @@ def _spec(name: str, size_bytes: int, ranks: int) -> ModelSpec:
 
 
 class ImpairedLoad(SystemLoad):
+    observe_ms = 1000 // TIME_SCALE
+
     def __init__(self, seed: int, scenario: Scenario, script: type[Script] = Script) -> None:
         super().__init__(seed=seed, load_ms=0)
         self._script = script
@@ -73,7 +73,7 @@ class ImpairedLoad(SystemLoad):
             cluster,
             scenario,
             machines=self._machines,
-            operator=Operator(cluster, self._server),
+            operator=Operator(cluster, self._servers),
             job=job[0],
             alarms=self._alarms,
             after_fault=self._start_later_clients,
@@ -112,16 +112,9 @@ class ImpairedLoad(SystemLoad):
         training = SteadyTraining(self._seed, replace(spec, block_bytes=SMALL_BLOCK_BYTES))
         self._start(Stranded(self, training, unreachable))
 
-    def running(self, node: SimulatedNode) -> None:
-        super().running(node)
-        self._observe(node, self._server(node.node))
-
-    def _observe(self, node: SimulatedNode, server: SimulatedServer) -> None:
-        """Do a real server's work of every second."""
-        for alarm in server.observe():
-            self._alarms[node.node] += 1
-            self.cluster.trace.add(f"n{node.node}", f"alarm: {alarm}")
-        node.later(1000 * MS // TIME_SCALE, "", lambda: self._observe(node, server))
+    def fault_alarm(self, node: NodeId, line: str) -> None:
+        super().fault_alarm(node, line)
+        self._alarms[node] += 1
 
     def stopped(self, node: NodeId) -> None:
         """Close the node's connections at once, because the clients' keepalives are not scaled down."""

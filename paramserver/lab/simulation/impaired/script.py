@@ -44,19 +44,23 @@ STEP_S_MAX = 30
 CATCH_UP_S = 3 * MINUTE_S
 """The time in which a repaired server must keep up again."""
 MUST_BE_REACHED = (
-    *(f"verdict {name_of(state)}" for state in State),
+    *(f"verdict {name_of(state)}" for state in State if state is not State.EMPTY),
     *(f"cause {name_of(cause)}" for cause in Cause if cause is not Cause.SMALL_VOLUME),
     "commands delayed",
     "quota found",
     "set the pace",
     "rejoined",
+    "waited for admission",
     "stopped after health --strict",
     "stopped after health --without",
     "locks granted",
     "models admitted",
     "waits ended",
 )
-"""The counters that show that a few hundred seeds reach every policy."""
+"""The counters that show that a few hundred seeds reach every policy.
+
+No server is ever `EMPTY`, because a wiped server forms no verdict until it is admitted.
+"""
 
 
 class Script:
@@ -297,6 +301,8 @@ class Script:
             runtime = self._cluster.nodes[node].runtime
             self._reach(f"verdict {name_of(verdict.state)}")
             self._reach(f"verdict {name_of(runtime.fitness.verdict_of(self._scenario.victim).state)}")
+            if self._operator.is_waiting(node):
+                self._reach("waited for admission")
             if runtime.budget.volume.quota_bytes:
                 self._reach("quota found")
             if runtime.observation(node).paced:

@@ -6,12 +6,12 @@ import random
 from collections.abc import Sequence
 from typing import TypeVar
 
+from paramserver.lab.simulation.server import Server
 from paramserver.lab.simulation.stories.events import Event, Who
 from paramserver.lab.simulation.stories.stage import MEMBERS, Stage
 from paramserver.lab.simulation.stories.truth import Volume
 from paramserver.lab.simulation.unattended.machines import Machine
 from paramserver.lab.simulation.unattended.programs import SECOND_US
-from paramserver.lab.simulation.unattended.server import Server
 
 T = TypeVar("T")
 DAY_S = 24 * 3600

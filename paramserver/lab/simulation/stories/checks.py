@@ -6,10 +6,10 @@ from collections import Counter
 
 from paramserver.consensus.core.interface import GroupId, Role
 from paramserver.consensus.simulation.errors import Violated
+from paramserver.lab.simulation.server import Server
 from paramserver.lab.simulation.stories.stage import Stage
 from paramserver.lab.simulation.stories.truth import Cluster
 from paramserver.lab.simulation.unattended.scenario import HEAL_AFTER_S
-from paramserver.lab.simulation.unattended.server import Server
 from paramserver.server.catalogue.placement.healing import Kind
 from paramserver.server.catalogue.placement.records import HEALING
 from paramserver.server.catalogue.state import NodeState

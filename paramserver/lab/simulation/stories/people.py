@@ -15,13 +15,13 @@ from paramserver.admin import founding
 from paramserver.admin.requests import AdminError
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.simulation.errors import Violated
+from paramserver.lab.simulation.server import Server
 from paramserver.lab.simulation.stories.accidents import Scene
 from paramserver.lab.simulation.stories.checks import Checks
 from paramserver.lab.simulation.stories.stage import Site, Stage
 from paramserver.lab.simulation.unattended.clients import SimulatedAdmin, SimulatedClient
 from paramserver.lab.simulation.unattended.machines import Machine
 from paramserver.lab.simulation.unattended.programs import Program, sleep
-from paramserver.lab.simulation.unattended.server import Server
 from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
 from paramserver.server.catalogue.state import NodeState
 from paramserver.server.observe.health import OK

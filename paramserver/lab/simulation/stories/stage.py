@@ -8,13 +8,13 @@ from dataclasses import dataclass, field, replace
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.simulation.case import Case
 from paramserver.lab.simulation.calls import address_of
+from paramserver.lab.simulation.server import Process, Server
 from paramserver.lab.simulation.stories.events import ADDRESSES, MAIN, OTHER, Story
 from paramserver.lab.simulation.stories.truth import Truth, Volume
 from paramserver.lab.simulation.unattended.machines import Machine
 from paramserver.lab.simulation.unattended.pool import Pool
 from paramserver.lab.simulation.unattended.programs import SECOND_US
 from paramserver.lab.simulation.unattended.scenario import HEAL_AFTER_S, SEGMENT_BYTES
-from paramserver.lab.simulation.unattended.server import Process, Server
 from paramserver.lab.simulation.unattended.world import DATA_DIRECTORY
 from paramserver.server.config import NodeConfig
 

@@ -13,9 +13,9 @@ from dataclasses import dataclass, field, replace
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId, Role
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.storage.memory import MemoryFileSystem
+from paramserver.lab.simulation.server import Server
 from paramserver.lab.simulation.unattended.machines import Machine
 from paramserver.lab.simulation.unattended.pool import Pool
-from paramserver.lab.simulation.unattended.server import Server
 from paramserver.server.catalogue.placement.records import Placement
 from paramserver.server.catalogue.state import NodeState
 

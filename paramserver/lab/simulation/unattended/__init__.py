@@ -4,7 +4,7 @@ Only the network and the disks are simulated. The first start, handshakes, admis
 same code as on real servers.
 
 * `run` runs a seed. `scenario` draws its machines, its model and its `episodes` of faults.
-* `world` holds the `machines`. Each runs a `server`, whose `transport` performs the real handshakes.
+* `world` holds the `machines`. Each supervises a simulated server, which may also join automatically.
 * `faulty_run` trains and takes backups during the episodes. `fleet` injects their faults.
 * `oracle` calculates what healing could have achieved, and `harm` watches for what it must never do.
 * `directories` copies data directories, and `rescues` rescues from the copies.

@@ -15,7 +15,7 @@ from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import GroupId
 from paramserver.consensus.simulation.schedule import Scheduler, stream
 from paramserver.lab.simulation.calls import Call, Caller, SimulatedNetwork, SimulatedPushStream
-from paramserver.lab.simulation.unattended.loop import threadless_loop
+from paramserver.lab.simulation.loop import threadless_loop
 from paramserver.lab.simulation.unattended.pool import Pool
 from paramserver.lab.simulation.unattended.programs import VirtualTime, current_program
 from paramserver.net.one_cluster import Search

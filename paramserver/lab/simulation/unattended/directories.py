@@ -9,8 +9,8 @@ from pathlib import Path
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime.interface import StateMachine
 from paramserver.consensus.storage.memory import MemoryFileSystem
+from paramserver.lab.simulation.server import Server
 from paramserver.lab.simulation.unattended.machines import Machine
-from paramserver.lab.simulation.unattended.server import Server
 from paramserver.lab.simulation.unattended.world import DATA_DIRECTORY
 from paramserver.server.shard.machine.machine import ShardMachine
 

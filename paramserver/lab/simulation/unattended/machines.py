@@ -3,30 +3,33 @@
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Callable
-from functools import cache
+from functools import partial
 from typing import Protocol
 
 from paramserver.consensus.core.interface import GroupId, NodeId
-from paramserver.consensus.runtime import GroupHandle
+from paramserver.consensus.runtime import GroupHandle, NodeRuntime
+from paramserver.consensus.runtime.threads.flush_queue import DeferredSync
 from paramserver.consensus.simulation.disk import DiskLimits
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.host import SimulatedHost
 from paramserver.consensus.simulation.schedule import stream
+from paramserver.consensus.simulation.threads import SimulatedLogWriter, SimulatedThreads
 from paramserver.consensus.simulation.trace import Trace
 from paramserver.consensus.storage.errors import StorageError
 from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.lab.simulation.line import Lines
-from paramserver.lab.simulation.unattended.server import Applicant, Environment, Process, Server
-from paramserver.server.config import NodeConfig
-from paramserver.server.features import announcement
-from paramserver.server.known_answers import known_answers
+from paramserver.lab.simulation.server import Applicant, Environment, Process, Server, announced_features
+from paramserver.lab.simulation.transport import HandshakingTransport
+from paramserver.server.config import REPLICATED, NodeConfig
+from paramserver.server.disk import Disk
+from paramserver.server.features import VERDICTS
 from paramserver.server.membership import lobby
 from paramserver.server.membership.set_aside import Excluded
 from paramserver.server.start_errors import CannotStart
 
 DISK = DiskLimits(volume_bytes=1 << 40, quota_bytes=1 << 40)
-_known_answers = cache(known_answers)
 
 
 class Surroundings(Environment, Protocol):
@@ -49,7 +52,7 @@ class Machine(SimulatedHost):
         self._world = world
         self.config = config
         self.memory = memory
-        self.features = announcement(_known_answers())
+        self.features = announced_features()
         self.process: Process | None = None
         self.has_vanished = False
         """Whether the machine is down and responds to nothing, not even with a refusal."""
@@ -88,8 +91,7 @@ class Machine(SimulatedHost):
             self._exit(error)
             return
         self._world.started(self, process)
-        with process.loop.running():
-            self._main = process.loop.create_task(self._supervise(process), name="main")
+        process.start(partial(self._ended, process))
         if isinstance(process, Server):
             self._network.started(self.node, process.transport)
 
@@ -99,16 +101,50 @@ class Machine(SimulatedHost):
             if not has_number and lobby.needs_number(config, self.filesystem):
                 return Applicant(self._world, self, config, self.unix_time_s, self.features)
             config = lobby.numbered(config, self.filesystem)
-        return Server(self._world, self, config, self.unix_time_s, features=self.features, memory=self.memory)
+        return Server(
+            self._world,
+            self,
+            config,
+            self.unix_time_s,
+            features=self.features,
+            memory=self.memory,
+            open_runtime=self._open_runtime,
+        )
 
-    async def _supervise(self, process: Process) -> None:
-        """Handle the end of the process in an event of its own, after the loop's current callbacks."""
-        ending: BaseException | None = None
-        try:
-            await process.run()
-        except Exception as error:
-            ending = error
-        self.later(0, "", lambda: self._ended(process, ending))
+    def _stream(self, name: str) -> random.Random:
+        return stream(self._world.seed, f"{name} of machine {self.node}.{self.life}")
+
+    def _open_runtime(
+        self, config: NodeConfig, disk: Disk, transport: HandshakingTransport
+    ) -> tuple[NodeRuntime, SimulatedThreads]:
+        scheduler, network = self._scheduler, self._network
+        threads = SimulatedThreads(scheduler, self._stream("threads"), lambda: network.profile, self, self.disk)
+        writer = SimulatedLogWriter(
+            disk.wal,
+            scheduler,
+            self._stream("writer"),
+            lambda: network.profile,
+            self,
+            lag_us=lambda: self.disk_lag_us + self.disk.wait_us(),
+            synced=lambda _: None,
+            read_back=lambda _: None,
+            deferred_sync=DeferredSync() if config.durability == REPLICATED else None,
+        )
+        runtime = NodeRuntime(
+            node=config.node,
+            recovery=disk.recovery,
+            writer=writer,
+            snapshots=disk.snapshots,
+            threads=threads,
+            transport=transport,
+            clock=self.clock,
+            random=lambda group: self._stream(f"raft {group}"),
+            options=self._world.runtime_options,
+            cpu_times=lambda: (self.cpu_running_ms, self.cpu_waiting_ms),
+            exchanges_reports=lambda node: transport.introductions.supports(node, VERDICTS),
+        )
+        writer.batch_scope = runtime.event_scope
+        return runtime, threads
 
     def _ended(self, process: Process, error: BaseException | None) -> None:
         if isinstance(error, CannotStart | StorageError):

@@ -16,16 +16,21 @@ from paramserver.consensus.simulation.schedule import MS, Scheduler, stream
 from paramserver.consensus.simulation.trace import Trace
 from paramserver.lab.simulation.calls import Service, node_of, unavailable
 from paramserver.lab.simulation.line import Line, Lines
+from paramserver.lab.simulation.server import Process, Server
+from paramserver.lab.simulation.transport import HandshakingTransport
 from paramserver.lab.simulation.unattended.machines import Machine
 from paramserver.lab.simulation.unattended.programs import SECOND_US
-from paramserver.lab.simulation.unattended.server import Process, Server
-from paramserver.lab.simulation.unattended.transport import HandshakingTransport
+from paramserver.server.catalogue.machine import CatalogueMachine
 
 START_OF_TIME_S = 1_800_000_000
 
 
 class Pool:
     """Implements `machines.Surroundings`. A subclass defines the DNS names, and watches the servers."""
+
+    observe_s = 1.0
+    target_patience_s = 2.0
+    """The patience of a move, scaled down like `--heal-after`."""
 
     def __init__(self, case: Case) -> None:
         self.seed = case.seed
@@ -72,6 +77,9 @@ class Pool:
 
     # --- `machines.Surroundings`
 
+    def new_catalogue(self, groups: tuple[GroupId, ...]) -> CatalogueMachine:
+        return CatalogueMachine(groups)
+
     def service(self, machine: NodeId) -> Service | None:
         process = self.nodes[machine].process
         return None if process is None else process.service
@@ -104,6 +112,9 @@ class Pool:
 
     def alarm(self, line: str) -> None:
         raise Violated(f"alarm: {line}")
+
+    def fault_alarm(self, server: Server, line: str) -> None:
+        """Do nothing, because the server has logged the alarm."""
 
     # --- the record of the run
 

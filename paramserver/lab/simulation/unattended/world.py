@@ -8,10 +8,10 @@ from paramserver.consensus.core.interface import Configuration, GroupId, NodeId,
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.lab.simulation.calls import address_of
+from paramserver.lab.simulation.server import Process, Server
 from paramserver.lab.simulation.unattended.machines import Machine
 from paramserver.lab.simulation.unattended.pool import Pool
 from paramserver.lab.simulation.unattended.scenario import HEAL_AFTER_S, LEASE_MS, SEGMENT_BYTES, Place
-from paramserver.lab.simulation.unattended.server import Process, Server
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.models.footprint import PROCESS_BYTES
 from paramserver.server.catalogue.placement.records import Placement

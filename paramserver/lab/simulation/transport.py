@@ -98,6 +98,8 @@ class HandshakingTransport:
         self.introductions = introductions
         introductions.life_of_connected = self._life_of_connected
         self.connected: set[NodeId] = set()
+        self.watch: Callable[[Sequence[Envelope]], None] = lambda _: None
+        """Called with everything that the runtime sends, even if there is no connection."""
         self._network = network
         self._machine = machine
         self._origin = origin
@@ -121,6 +123,7 @@ class HandshakingTransport:
         self._receiver = receiver
 
     def send(self, node: NodeId, channel: Channel, envelopes: Sequence[Envelope]) -> None:
+        self.watch(envelopes)
         if (machine := self._outgoing.get(node)) is not None:
             self._network.send(self._machine, machine, channel, tuple(envelopes))
 
