@@ -54,6 +54,7 @@ def test_default_workloads_report_rates_and_the_predictions_of_plan(bench, capsy
     result = json.loads(out)
     assert result["passed"]
     assert err.index("slow the cluster's other models: job") < err.index("lookups: 2 clients in 2 processes")
+    assert err.count("per second, median") == 3
     lookups, updates, dense = result["workloads"]
     for one in result["workloads"]:
         assert one["per_s"] == one["operations"] / one["seconds"]
@@ -105,7 +106,7 @@ def test_a_copy_that_is_terminated_does_not_disturb_another(bench, during_the_lo
     during_the_load(second_copy)
     codes.append(bench("--workloads updates"))
     assert codes == [143, 0]
-    assert "another copy of bench is running" in capsys.readouterr().err
+    assert "belong to another copy of bench" in capsys.readouterr().err
 
 
 def test_ctrl_c_just_before_the_model_is_created_deletes_it(bench, monkeypatch):
@@ -171,5 +172,5 @@ def test_invalid_flags_are_reported_together(capsys):
     words = "bench --servers 127.0.0.1:1 --workloads lookup --clients 0 --parameters 2B"
     assert entry.run(words.split()) == 2
     err = capsys.readouterr().err
-    for text in ("did you mean lookups?", "--clients '0'", "expected a count from 1 to 1B"):
+    for text in ("did you mean lookups?", "--clients '0'", "expected a count from 1 to 1,000M"):
         assert text in err

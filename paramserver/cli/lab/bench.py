@@ -37,7 +37,8 @@ Exit with 1 if a lookup is wrong, or if the servers count other pushes than the 
 workloads:
   lookups  readers look up random rows of an embedding table (linearizable)
   updates  asynchronous workers look up random rows, and push their gradients
-  dense    synchronous workers push a dense gradient, and receive the weights"""
+  dense    synchronous workers push a dense gradient, and receive the weights;
+           each worker's step counts as one operation"""
 EPILOG = """\
 If the cluster uses access tokens, set PARAMSERVER_ACCESS_TOKEN to an admin token.
 
@@ -63,7 +64,7 @@ def parameter_count(text: str) -> int:
         count = plan.count(text)
         if count <= PARAMETERS_MAX:
             return count
-    raise ValueError("expected a count from 1 to 1B, such as 25M")
+    raise ValueError("expected a count from 1 to 1,000M, such as 25M")
 
 
 FLAGS = (
@@ -97,6 +98,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
                 stop.check()
                 load = _load(workload, values)
                 rows.append(Row(load, _measure(client, values, load, stop), predicted_per_s(load, setup)))
+                bench_output.note_result(rows[-1].result)
     if values["json"]:
         bench_output.print_json(rows, setup)
     else:
@@ -154,7 +156,8 @@ def _warn_of_other_models(client: Client) -> None:
     of_copies = [name for name in names if MODEL_NAME.fullmatch(name)]
     of_jobs = [escape(name) for name in names if not MODEL_NAME.fullmatch(name)]
     if of_copies:
-        note(f"warning: another copy of bench is running, or was killed, with the models {listed(of_copies, ', ')}")
+        note(f"warning: these models belong to another copy of bench: {listed(of_copies, ', ')}")
+        note("if that copy has ended, delete each with: paramserver model delete NAME --yes --force")
     if of_jobs:
         note(f"warning: this load will slow the cluster's other models: {listed(of_jobs, ', ')}")
     if of_jobs and sys.stderr.isatty():

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from paramserver.lab.bench.measurement import Result, Tally
     from paramserver.lab.bench.prediction import Setup
 
-HEAD = ("workload", "per second", "plan", "median ms", "99% ms", "worst ms", "operations", "check")
+HEAD = ("workload", "per second", "predicted", "median ms", "99% ms", "worst ms", "operations", "check")
 
 
 class Row(NamedTuple):
@@ -37,11 +37,17 @@ def described(load: Load) -> str:
     """Return the clients of a load, and the size of their operations."""
     size = counted(load.keys, "key") if load.keys else counted(load.parameters, "parameter")
     processes = "1 process" if load.processes == 1 else f"{load.processes} processes"
-    return f"{counted(load.clients, 'client')} in {processes}, {size}"
+    return f"{counted(load.clients, 'client' if load.keys else 'rank')} in {processes}, {size}"
+
+
+def note_result(result: Result) -> None:
+    """Report a finished workload at once, because a later one may fail or be interrupted."""
+    times = f"median {_figure(result.median_ms)} ms, 99% {_figure(result.p99_ms)} ms"
+    note(f"  {result.problem or f'{_figure(result.per_s)} per second, {times}'}")
 
 
 class Progress:
-    """Shows the average rate once per second. On a terminal, each line replaces the previous one."""
+    """Shows the number of operations once per second. On a terminal, each line replaces the previous one."""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
@@ -53,7 +59,7 @@ class Progress:
         if int(tally.elapsed_s) == self._shown_s:
             return
         self._shown_s = int(tally.elapsed_s)
-        line = f"  {self._shown_s} of {self._seconds:g} s: {_figure(tally.operations / tally.elapsed_s)} per second"
+        line = f"  {self._shown_s} of {self._seconds:g} s: {counted(tally.operations, 'operation')}"
         if self._in_place:
             note(f"\r{line:<50}", end="")
         else:
@@ -78,7 +84,9 @@ def print_table(rows: Sequence[Row], setup: Setup) -> None:
         verdict = "FAILED" if result.problem else "passed"
         cells.append((load.workload, *map(_figure, figures), f"{result.operations:,}", verdict))
     assumed = [f"--{name.replace('_', '-')} {value:g}" for name, value in setup._asdict().items() if value]
-    print(*listing(HEAD, cells), "", f"plan assumes {' '.join(assumed)}", sep="\n")
+    print(*listing(HEAD, cells), "", f"predicted by: paramserver plan {' '.join(assumed)}", sep="\n")
+    if setup.cores is None:
+        print("this assumes enough cores; describe your machines with --cores, --disk-mb-per-s and --link-gbit")
 
 
 def print_json(rows: Sequence[Row], setup: Setup) -> None:
