@@ -1,6 +1,6 @@
 """The stories of an online service are repeatable, can fail each of their checks, and shrink to a short script.
 
-These tests play short written stories. Random ones join `test_simulation_search.py` once they have left their trial.
+These tests play short written stories. `test_simulation_search.py` plays random ones.
 """
 
 from collections import Counter
