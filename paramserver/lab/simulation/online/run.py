@@ -36,6 +36,7 @@ from paramserver.worker.transport.retry import JITTER
 WARM_UP_S = 0.4
 QUIET_SHARE, QUIET_S = 0.3, 0.35
 """This share of the events follows a pause of the data, after which the followers have applied their complete logs."""
+QUIET_EDIT_S = 2.5
 ENDING_S = 40
 """The time for the rest of the stream after the last fault. It covers a keepalive, and the rebuilding of a disk."""
 ACT_S_MAX = 300
@@ -160,6 +161,14 @@ class _Act:
         self._action(event.kind)(source)
         sleep(event.pause_s)
 
+    def _edit_row(self, source: random.Random) -> None:
+        """Half of the time, one server misses the edit but no push, so the rows' version does not show its lag."""
+        if source.random() < 0.5:
+            self._producer.hold(QUIET_EDIT_S)
+            sleep(QUIET_S)
+            self._servers.cut_off(source)
+        self._operators.edit_row(source)
+
     def _action(self, kind: Kind) -> Callable[[random.Random], None]:
         job, servers, operators, producer = self._job, self._servers, self._operators, self._producer
         actions: dict[Kind, Callable[[random.Random], None]] = {
@@ -185,7 +194,7 @@ class _Act:
             Kind.CHANGE_L1: operators.change_l1,
             Kind.CHANGE_TABLE_RATE: operators.change_table_rate,
             Kind.SET_RATE: operators.set_rate,
-            Kind.EDIT_ROW: operators.edit_row,
+            Kind.EDIT_ROW: self._edit_row,
             Kind.OVERFLOW_TENSOR: operators.overflow_tensor,
             Kind.BAD_EVENT: producer.add_bad_event,
             Kind.ADD_PARTITION: producer.add_partition,
