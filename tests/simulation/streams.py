@@ -29,6 +29,7 @@ from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.positions import decoded
 from paramserver.worker.transport.retry import Budget
 
+MODES = (Mode.FIXED, Mode.ELASTIC, Mode.SSP, Mode.ASP)
 HUGE = 3e38
 
 

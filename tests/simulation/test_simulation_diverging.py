@@ -9,20 +9,8 @@ from functools import partial
 import pytest
 
 from paramserver.consensus.simulation.faults import Fault, FaultKind
-from paramserver.consensus.simulation.report import Report
-from paramserver.lab.simulation import run_seed
-from paramserver.lab.simulation.memory import MemoryFlip
+from tests.simulation.memory_flips import run_flips_seed
 from tests.simulation.seeds import run_until
-
-
-def flips(*, leads: bool) -> tuple[MemoryFlip, ...]:
-    return tuple(
-        MemoryFlip(at_ms=at_ms, group=1 + number % 2, leads=leads) for number, at_ms in enumerate(range(900, 4500, 400))
-    )
-
-
-def run_flips_seed(seed: int, *, leads: bool, plan: tuple[Fault, ...] = ()) -> Report:
-    return run_seed(seed, plan=plan, nodes=3, flips=flips(leads=leads))
 
 
 def run_with_flips(*cases: str, leads: bool, plan: tuple[Fault, ...] = ()) -> None:

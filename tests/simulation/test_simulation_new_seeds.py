@@ -12,16 +12,15 @@ from paramserver.lab.simulation.campaign import quiet
 from paramserver.model.spec import Mode
 from tests.simulation.closed_clusters import StartsClosed
 from tests.simulation.lost_targets import run_lost_target_seed
+from tests.simulation.memory_flips import run_flips_seed
 from tests.simulation.publishing import run_publishing_seed
 from tests.simulation.publishing_parts import run_parts_seed
 from tests.simulation.publishing_runs import run_trainer_runs_seed
 from tests.simulation.seeds import new_seed
-from tests.simulation.streams import run_stream
+from tests.simulation.shifted_tables import run_shifted_seed
+from tests.simulation.streams import MODES, run_stream
 from tests.simulation.system_seeds import run_changing_seed, run_cutting_seed
-from tests.simulation.test_simulation_diverging import run_flips_seed
-from tests.simulation.test_simulation_shifted_tables import run_shifted_seed
-from tests.simulation.test_simulation_streams import MODES
-from tests.simulation.test_simulation_table_changes import run_cohorts_seed, run_edits_seed
+from tests.simulation.table_changes import run_cohorts_seed, run_edits_seed
 from tests.simulation.zones import run_zone_seed
 
 SIMULATIONS = {

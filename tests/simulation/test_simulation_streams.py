@@ -6,9 +6,7 @@ import pytest
 
 from paramserver.model.spec import Mode
 from tests.simulation.seeds import run_until
-from tests.simulation.streams import run_stream
-
-MODES = (Mode.FIXED, Mode.ELASTIC, Mode.SSP, Mode.ASP)
+from tests.simulation.streams import MODES, run_stream
 
 
 @pytest.mark.parametrize("mode", MODES, ids=lambda mode: mode.name)
