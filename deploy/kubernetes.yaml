@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: 5475923ab7a5293143a9730b83bd05732b501b69c356c9ef0106fcc42b293cf6
+# chart: 4b57dd03689768b748a9ec483eb66ab2e0036f52ffd5882fa55e4b9d730e878f
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.
