@@ -214,16 +214,16 @@ protos: install $(call env,protoc) ## Regenerate the stubs from proto/
 bench: install ## Run the short benchmarks that need no other system, and print JSON
 	@for name in codecs commit failover kernels push_pull; do echo "== $$name"; $(BIN)/python -m benchmarks.$$name $(ARGS) || exit 1; done
 
-bench-headline: install-peers $(call env,torch) ## Measure the README's figures and draw its chart (15 minutes); see ARGS=--help
+bench-headline: install-peers $(call env,torch) ## Measure the README's figures and draw its chart (13 minutes); see ARGS=--help
 	@$(BIN)/python -m benchmarks.headline $(ARGS)
 
-bench-push-pull: install-peers ## Of those, only compare push and pull with other systems (3 minutes)
+bench-push-pull: install-peers ## Of those, only compare push and pull with other systems (2 minutes)
 	@$(BIN)/python -m benchmarks.headline --only dense $(ARGS)
 
-bench-failover: install ## Of those, only measure how long training stalls after a leader is lost (3 minutes)
+bench-failover: install ## Of those, only measure how long training stalls after a leader is lost (2 minutes)
 	@$(BIN)/python -m benchmarks.headline --only failover
 
-bench-faults: install-peers ## Of those, only kill a server of paramserver and of other systems (7 minutes)
+bench-faults: install-peers ## Of those, only kill a server of paramserver and of other systems (4 minutes)
 	@$(BIN)/python -m benchmarks.headline --only failover-peers,failover $(ARGS)
 
 clean: ## Remove environments, caches and build outputs

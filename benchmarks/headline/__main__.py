@@ -1,6 +1,6 @@
 """Measures lookups, asynchronous updates, dense steps and failover, and rewrites their tables and pictures.
 
-    python -m benchmarks.headline                          all parts, in about 15 minutes; use an idle machine
+    python -m benchmarks.headline                          all parts, in about 13 minutes; use an idle machine
     python -m benchmarks.headline --only dense --rounds 5  other flags go to the benchmark of the first part
     python -m benchmarks.headline --only none              only redraw, from the stored results
 

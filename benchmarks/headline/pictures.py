@@ -34,8 +34,8 @@ DENSE = {
 FAILOVER = {
     "paramserver": "paramserver",
     "frozen": "paramserver, frozen server",
-    "pysyncobj": "PySyncObj",
     "ray-restarts-checkpoint": "Ray (from a checkpoint)",
+    "pysyncobj": "PySyncObj",
     "etcd": "etcd (1 s timeout)",
     "torch-rpc-checkpoint": "torch RPC (from a checkpoint)",
     "redis": "Redis Sentinel (5 s timeout)",

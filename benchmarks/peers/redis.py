@@ -80,7 +80,9 @@ class Redis(Launcher):
         data_dir = self.owner.folder / f"redis-{port}"
         data_dir.mkdir()
         command = [program(), "--port", port, "--bind", "127.0.0.1", "--dir", data_dir, "--save", ""]
-        self.servers.append(self.owner.child(f"redis {port}", [*command, "--repl-diskless-sync-delay", "0", *flags]))
+        # A process title would overwrite the environment, by which the owner finds its processes to pause them.
+        command += ["--set-proc-title", "no", "--repl-diskless-sync-delay", "0"]
+        self.servers.append(self.owner.child(f"redis {port}", [*command, *flags]))
 
     def _start_sentinels(self) -> None:
         count, replicas = len(self._sentinels), len(self._ports) - 1

@@ -38,6 +38,7 @@ def test_only_the_best_of_the_shown_systems_is_bold():
     assert table.cells(values, ("a", "b", "c"), max) == ["**1,200**", "7", "-"]
     assert table.cells(values, ("a", "b", "c"), min) == ["1,200", "**7**", "-"]
     assert table.cells(values, ("a", "c"), max) == ["1,200", "-"]
+    assert table.cells({"a": 100, "b": 98, "c": 90}, ("a", "b", "c"), max) == ["**100**", "**98**", "90"]
 
 
 @pytest.mark.parametrize(
