@@ -13,14 +13,14 @@ from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import BLOCK_BYTES_MAX
 from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
 
-REQUEST_S = 0.135e-3
+REQUEST_S = 0.068e-3
 """The cost of each server that a lookup asks, including its share of the confirmations."""
-PART_S = 0.015e-3
+PART_S = 0.0075e-3
 """The cost of each part that a lookup reads."""
-LOOKUP_S_PER_BYTE = 1.2e-9
-BLOCK_S, ROWS_S = 0.55e-3, 0.65e-3
+LOOKUP_S_PER_BYTE = 0.6e-9
+BLOCK_S, ROWS_S = 0.275e-3, 0.325e-3
 """The fixed cost of a push on all replicas together, for each dense block and for each part."""
-DENSE_S_PER_BYTE, ROWS_S_PER_BYTE = 4e-9, 13e-9
+DENSE_S_PER_BYTE, ROWS_S_PER_BYTE = 2e-9, 6.5e-9
 LEADER_SHARE = 0.5
 """The leader's share of the cost of a push."""
 IDLE_CORES = 0.04

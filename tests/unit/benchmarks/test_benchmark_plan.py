@@ -8,10 +8,6 @@ from benchmarks import server_cpu
 from benchmarks.clients.report import predicted_and_measured
 from benchmarks.common.results import stored
 
-MACHINE_SPEED = 2
-"""How much faster the machine of the stored rates is than the one to which `plan` was fitted. The peers show it
-too: their 16 readers are 2.2 and 1.8 times as fast."""
-
 
 @pytest.mark.parametrize("name", [name for name, one in server_cpu.WORKLOADS.items() if one.planned])
 def test_the_prediction_is_within_a_factor_of_two_of_the_stored_measurement(name):
@@ -19,7 +15,7 @@ def test_the_prediction_is_within_a_factor_of_two_of_the_stored_measurement(name
     assert measured_ms / 2 < server_cpu.planned_cpu_ms(server_cpu.WORKLOADS[name]) < 2 * measured_ms
 
 
-def test_the_predicted_rates_of_small_clients_are_within_a_factor_of_two_at_equal_machine_speed():
+def test_the_predicted_rates_of_small_clients_are_within_a_factor_of_two_of_the_stored_measurements():
     pairs = predicted_and_measured()
     assert {point.workload for point, _ in pairs} == {"lookup", "rows", "dense"}
-    assert {name: pair for name, pair in pairs.items() if not 0.5 < MACHINE_SPEED * pair[0] / pair[1] < 2} == {}
+    assert {name: pair for name, pair in pairs.items() if not 0.5 < pair[0] / pair[1] < 2} == {}
