@@ -41,6 +41,8 @@ DETAILS = {
     "block": "synchronous",
     "blocks": "synchronous",
 }
+DISK_BYTES_PER_S = 2e9
+"""The rate of an NVMe disk. The default of `plan` is a much slower disk than that of the measurements."""
 SERVER_CORES = 1.1
 """The servers' usual share of the benchmark's two cores. The clients use the rest."""
 
@@ -179,7 +181,12 @@ def predicted_and_measured() -> dict[tuple[Point, int], tuple[float, float]]:
             model: dict[str, Any] = {"parameters": VALUES} if point.workload == "dense" else {"tables": (table,)}
             ranks = 1 if point.only_reads else point.clients
             workload = sizing.Workload(
-                **model, ranks=ranks, keys=point.keys, cores=SERVER_CORES, servers_per_machine=servers
+                **model,
+                ranks=ranks,
+                keys=point.keys,
+                cores=SERVER_CORES,
+                servers_per_machine=servers,
+                disk_bytes_per_s=DISK_BYTES_PER_S,
             )
             plan = sizing.estimate(workload, servers, servers)
             found[point, servers] = plan.lookups_per_s if point.only_reads else plan.async_updates_per_s, measured
