@@ -116,8 +116,15 @@ class NodeFeatures:
             names.add(STRIPES)
         if any(shard.info.create.spec.mode.asynchronous for shard in shards):
             # The state does not show whether a log holds batches, so assume that they are used as soon as they may be.
-            known = self._of_peers()
-            for name in (BATCHES, BUNDLES):
-                if all(name in (known.get(node) or (name,)) for node in self._holders()):
-                    names.add(name)
+            names.update(name for name in (BATCHES, BUNDLES) if self._all_may_have_had(name))
         return names | {GROUPS for shard in shards if shard.extended}
+
+    def _all_may_have_had(self, name: str) -> bool:
+        """Return whether a leader may have found the feature on every node with a replica.
+
+        A leader relies on a handshake at once, and the metadata group records it later. So either source counts.
+        """
+        known = self._of_peers()
+        return all(
+            name in (known.get(node) or (name,)) or self._introductions.supports(node, name) for node in self._holders()
+        )
