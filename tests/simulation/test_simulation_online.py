@@ -1,8 +1,9 @@
 """The stories of an online service are repeatable, can fail each of their checks, and shrink to a short script.
 
-These tests play short written stories. `test_simulation_search.py` plays random ones.
+These tests play short written stories. Random ones join `test_simulation_search.py` once they have left their trial.
 """
 
+import gc
 from collections import Counter
 from dataclasses import replace
 
@@ -15,6 +16,7 @@ from paramserver.lab.simulation.online.events import COPIES_MAX, Event, Kind, Le
 from paramserver.lab.simulation.online.run import run_online_case
 from paramserver.lab.simulation.online.shrinking import shrink_online_story
 from paramserver.lab.simulation.online.workers import Worker
+from paramserver.lab.simulation.unattended.world import World
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.lookup import TableRows
 from paramserver.worker.api.model.model import Model
@@ -52,6 +54,18 @@ def test_a_story_is_repeatable_across_a_restore():
     first.raise_if_failed()
     assert (first.counts["copies restored"], first.counts["rates set"]) == (1, 1)
     assert (first.trace_hash, first.plan) == (second.trace_hash, second.plan)
+
+
+def test_a_finished_story_is_freed():
+    """Otherwise, a sweep would need about 100 MB per seed."""
+
+    def worlds():
+        gc.collect()
+        return sum(type(one) is World for one in gc.get_objects())
+
+    before = worlds()
+    run_online_case(CASE, story(Kind.SET_RATE, readers=(Reader((Level.STALE,)),))).raise_if_failed()
+    assert worlds() <= before
 
 
 def test_a_batch_that_is_pushed_again_fails_the_story(monkeypatch):

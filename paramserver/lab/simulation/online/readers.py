@@ -75,6 +75,8 @@ def open_without_majority(stage: Stage, servers: Servers, source: random.Random)
     survivor, began_s = servers.kill_all_but_one(source, WITHOUT_MAJORITY_S), stage.now_s
     if survivor is None:
         return
+    # A handle waits for an election if its only replica has had no leader since a restart.
+    has_had_leaders = all(handle.has_had_leader for handle in survivor.handles.values())
 
     def run() -> None:
         try:
@@ -83,7 +85,7 @@ def open_without_majority(stage: Stage, servers: Servers, source: random.Random)
                 read(stage, model, client.name, Level.ANY, dense=False, timeout_s=OPENING_S)
             stage.reach("models opened without a majority")
         except (DeadlineExceeded, Unavailable) as error:
-            if servers.was_sound(survivor, began_s):
+            if has_had_leaders and servers.was_sound(survivor, began_s):
                 raise Violated(f"a new reader fails: server {survivor.node} has every group, but {error}") from None
             stage.waive("opening without a majority, because the last server was impaired")
 

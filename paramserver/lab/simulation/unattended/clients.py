@@ -169,6 +169,8 @@ class SimulatedClient(Client):
     def kill(self) -> None:
         self._calls.closed = True
         self._thread.stop()
+        for handle in list(self._readers.values()):
+            handle.ignore_dropping()  # Its finalizer refers to the simulated world, and would keep that in memory.
         if self._file is not None:
             self._file.close()  # The kernel releases the lock of a killed process.
 
