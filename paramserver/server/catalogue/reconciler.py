@@ -159,6 +159,8 @@ class ShardReconciler:
             for model in leaving_before:
                 if model not in leaving:
                     self._confirmed.pop(model, None)
+            if leaving_before.keys() - leaving.keys():
+                changed.extend(model for model, decided in models.items() if decided.origin)
         self._poke_some(changed)
         self._signal()
 
@@ -292,7 +294,8 @@ class ShardReconciler:
         if confirmed.max_rows != (limits := limits_of(model.spec)) and self._can_revise():
             return ReviseTables(model=number, generation=generation, max_rows=limits)
         if model.open and not confirmed.opened:
-            return OpenShard(model=number, generation=generation, epoch=model.initialization.epoch)
+            command = OpenShard(model=number, generation=generation, epoch=model.initialization.epoch)
+            return None if self._awaits_predecessor(model) else command
         if confirmed.view < model.view.number and not model.holds_version:
             return SetView(model=number, generation=generation, view=model.view)
         change = model.rate_under_way
@@ -312,6 +315,16 @@ class ShardReconciler:
         if pin is not None and pin.stage is PinStage.ENDED and confirmed.unpinned < pin.number:
             return UnpinShard(model=number, generation=generation, number=pin.number)
         return None
+
+    def _awaits_predecessor(self, model: ModelRecord) -> bool:
+        """Return whether a group may still serve the model that a change has replaced with this one.
+
+        Its readers would miss the updates of this model, even in linearizable reads (T13 readers-follow).
+        """
+        return bool(model.origin) and any(
+            model.origin <= gone.model < model.model and gone.generation == model.generation - 1
+            for gone in self._leaving().values()
+        )
 
     def _settled(self, model: ModelId) -> ModelId:
         """Return the value for `DeleteShard.settled`, which is at most `model + 1`.

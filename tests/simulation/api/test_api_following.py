@@ -12,6 +12,8 @@ import paramserver
 from paramserver import Change
 from paramserver.errors import FailedPrecondition, NotFound
 from paramserver.numerics.tables.spec import Member
+from paramserver.server.catalogue.reconciler import ShardReconciler
+from paramserver.server.shard.machine.commands import DeleteShard
 from paramserver.worker.cluster.catalogue import Catalogue
 from tests.process.changes_helpers import NAMES, ROW, TABLE, day, opened
 
@@ -46,6 +48,20 @@ def test_lookups_follow_changes_and_a_division(client, read):
     rows.append(read(reader))
     assert rows == sorted(set(rows), reverse=True)
     assert rows[-1] == row_of(client.model(name))
+
+
+def test_a_linearizable_read_sees_pushes_after_a_change_although_the_old_model_is_dropped_late(client, monkeypatch):
+    """The groups would confirm the old model's rows for as long as they keep it."""
+    day(client, name := next(NAMES))
+    reader, run = client.model(name), ShardReconciler._run
+
+    async def deleting_late(reconciler, group, command):
+        await asyncio.sleep(5 if isinstance(command, DeleteShard) else 0)
+        return await run(reconciler, group, command)
+
+    monkeypatch.setattr(ShardReconciler, "_run", deleting_late)
+    day(client, name, Change(fresh=["top"]))
+    assert reader.tables["user"].lookup([1], consistency=paramserver.LINEARIZABLE)[0, 0] == row_of(client.model(name))
 
 
 def test_a_reader_follows_even_if_that_takes_longer_than_its_timeout(client, monkeypatch):

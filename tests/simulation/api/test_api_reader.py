@@ -276,12 +276,13 @@ def test_a_stream_does_not_go_back_at_a_replica_that_is_behind(cluster, client):
 
 @SERVERS
 def test_a_stream_follows_a_change_before_the_old_model_is_deleted(client, node, monkeypatch):
-    """The data groups keep the replaced model, and would confirm its rows."""
+    """An older metadata leader opens the new model while the groups keep the old one, and would confirm its rows."""
     model, stream, request = counter(client), Stream(client, node), rows_request("m", {"ids": KEYS})
     count(model).result()
     for _ in range(2):
         assert counts(stream.ask(request)) == {1}
     model.close()
+    monkeypatch.setattr(ShardReconciler, "_awaits_predecessor", lambda *_: False)
     decide = ShardReconciler._next
     monkeypatch.setattr(
         ShardReconciler, "_next", lambda *given: None if isinstance(due := decide(*given), DeleteShard) else due
