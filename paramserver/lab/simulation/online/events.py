@@ -37,6 +37,7 @@ class Kind(Enum):
     CUT_OFF_SERVER = auto()
     RESTART_ALL = auto()
     LOSE_MAJORITY = auto()
+    LOSE_QUORUM_LATER = auto()
     WIPE_DISK = auto()
     SNAPSHOT = auto()
     DRAIN = auto()
@@ -125,7 +126,7 @@ THEMES = (
     (Kind.CUT_OFF_SERVER, Kind.CUT_POWER, Kind.SNAPSHOT),
     (Kind.CUT_OFF_SERVER, Kind.WIPE_DISK, Kind.SNAPSHOT),
     (Kind.CUT_OFF_SERVER, Kind.DRAIN),
-    (Kind.RESTART_ALL, Kind.RESTART_ALL, Kind.LOSE_MAJORITY),
+    (Kind.RESTART_ALL, Kind.LOSE_QUORUM_LATER, Kind.LOSE_MAJORITY),
     (Kind.BACK_UP, Kind.SAVE, Kind.RESTORE, Kind.INTERRUPT_PUSH),
     (Kind.BACK_UP, Kind.SAVE, Kind.OVERFLOW_ROW, Kind.OVERFLOW_TENSOR),
     (Kind.GROW, Kind.DIVIDE, Kind.CHANGE_L1),

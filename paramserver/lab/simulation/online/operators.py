@@ -89,7 +89,10 @@ class Operators:
             if kill:
                 sleep(MUTED_S)
             with self._job.stopped(kill=kill):
-                work(client)
+                try:
+                    work(client)
+                finally:
+                    self._stage.replaced_s = self._stage.now_s
 
         self._start(f"{'kills' if kill else 'stops'} the job and {what}", state, while_stopped)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import math
-import random
 from typing import Any
 
 import paramserver
@@ -30,7 +29,6 @@ OPTIONS: dict[Level, dict[str, Any]] = {
 WITHOUT_LEADER = (Level.STALE, Level.ANY)
 """Any replica can serve these reads, so they need no election."""
 READS_PER_HANDLE = 2
-WITHOUT_MAJORITY_S, OPENING_S = 3.0, 2.5
 PAUSE_S_MIN, PAUSE_S_MAX = 0.03, 0.4
 FAILURES_MAX, OUTAGE_S_MAX = 3, 1.5
 """One impaired server must not fail more of these reads for longer.
@@ -39,8 +37,13 @@ A handle never goes back, so it may have to wait until a new leader has told the
 """
 
 
-def read(stage: Stage, model: Model, name: str, level: Level, *, dense: bool, timeout_s: float) -> Read:
-    """Pull the dense tensor or look up all rows, and check the result."""
+def read(
+    stage: Stage, model: Model, name: str, level: Level, *, dense: bool, timeout_s: float, due_s: float = -math.inf
+) -> Read:
+    """Pull the dense tensor or look up all rows, and check the result.
+
+    Whatever its consistency, the result must have the updates that were known before `due_s`.
+    """
     began_s, options = stage.now_s, OPTIONS[level]
     result: Any
     if dense:
@@ -54,7 +57,7 @@ def read(stage: Stage, model: Model, name: str, level: Level, *, dense: bool, ti
         changes=counter.changes_in(result),
         began_s=began_s,
         ended_s=stage.now_s,
-        age_ms=promised_age_ms(name, level, result.age_ms),
+        age_ms=min(promised_age_ms(name, level, result.age_ms), 1000 * (began_s - due_s)),
     )
     stage.ledger.check(done)
     return done
@@ -70,35 +73,12 @@ def promised_age_ms(name: str, level: Level, stated_ms: float) -> float:
     return stated_ms
 
 
-def open_without_majority(stage: Stage, servers: Servers, source: random.Random) -> None:
-    """Kill all servers but one. A new reader must then get rows from it, if it accepts stale ones."""
-    survivor, began_s = servers.kill_all_but_one(source, WITHOUT_MAJORITY_S), stage.now_s
-    if survivor is None:
-        return
-    # A handle waits for an election if its only replica has had no leader since a restart.
-    has_had_leaders = all(handle.has_had_leader for handle in survivor.handles.values())
-
-    def run() -> None:
-        try:
-            with stage.client("a new reader") as client:
-                model = client.model(counter.NAME, timeout=OPENING_S)
-                read(stage, model, client.name, Level.ANY, dense=False, timeout_s=OPENING_S)
-            stage.reach("models opened without a majority")
-        except (DeadlineExceeded, Unavailable) as error:
-            if has_had_leaders and servers.was_sound(survivor, began_s):
-                raise Violated(f"a new reader fails: server {survivor.node} has every group, but {error}") from None
-            stage.waive("opening without a majority, because the last server was impaired")
-
-    stage.tell("a new reader starts")
-    stage.begin("a new reader", run)
-
-
 class ReaderProcess:
     def __init__(self, stage: Stage, servers: Servers, name: str, reader: Reader) -> None:
         self._stage, self._servers, self._name, self._reader = stage, servers, name, reader
         self._random = stream(stage.world.seed, name)
         self._failures_s: list[float] = []
-        """When each read began that has failed since the newest fault, although it needs no leader."""
+        """When each read began that has failed since the newest fault or change, although it needs no leader."""
         self._handles = 0
         stage.begin(name, self._run)
 
@@ -137,7 +117,8 @@ class ReaderProcess:
         if not self._servers.had_one_fault_at_most(began_s):
             self._stage.waive("failover, because several servers were impaired")
             return
-        self._failures_s = [one for one in (*self._failures_s, began_s) if one >= self._servers.last_began_s]
+        since_s = max(self._servers.last_began_s, self._stage.replaced_s)
+        self._failures_s = [one for one in (*self._failures_s, began_s) if one >= since_s]
         if len(self._failures_s) > FAILURES_MAX and began_s - self._failures_s[0] > OUTAGE_S_MAX:
             raise Violated(
                 f"failover: {len(self._failures_s)} reads of {self._name} have failed since "

@@ -19,7 +19,7 @@ from pathlib import Path
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.report import Report
-from paramserver.lab.simulation.online import counter, readers
+from paramserver.lab.simulation.online import counter, outages, readers
 from paramserver.lab.simulation.online.data import Stream
 from paramserver.lab.simulation.online.events import Event, Kind, Level, Story, draw_story
 from paramserver.lab.simulation.online.job import Job
@@ -47,7 +47,7 @@ ONLINE_STATES = (
     *("models in several groups", "interrupted pushes repeated", "bad batches rejected", "reads that fail"),
     *("log tails lost", "disks wiped", "snapshots sent", "drains accepted", "rows edited", "rates set"),
     *("checkpoints saved", "backups verified", "copies restored", "tables grown", "models divided", "changes applied"),
-    *("jobs resized", "tensors overflowed", "models opened without a majority"),
+    *("jobs resized", "tensors overflowed", "models opened without a majority", "reads beside a replica that lags"),
 )
 """The counters that a sweep must reach."""
 
@@ -183,7 +183,8 @@ class _Act:
             Kind.FREEZE_SERVER: servers.freeze,
             Kind.CUT_OFF_SERVER: servers.cut_off,
             Kind.RESTART_ALL: servers.restart_all,
-            Kind.LOSE_MAJORITY: partial(readers.open_without_majority, self._stage, servers),
+            Kind.LOSE_MAJORITY: partial(outages.open_without_majority, self._stage, servers),
+            Kind.LOSE_QUORUM_LATER: partial(outages.lose_quorum_later, self._stage, servers),
             Kind.WIPE_DISK: servers.wipe_disk,
             Kind.SNAPSHOT: servers.snapshot,
             Kind.DRAIN: operators.drain,

@@ -35,6 +35,9 @@ class Servers:
             impaired.add(self._lost_data)
         return len(impaired) <= (1 if len(self._world.nodes) >= FOUNDERS else 0)
 
+    def are_sound(self) -> bool:
+        return all(self.was_sound(machine, self._stage.now_s) for machine in self._world.nodes.values())
+
     def was_sound(self, machine: Machine, since_s: float) -> bool:
         ends_s = (end_s for one, end_s in self._faults if one is machine)
         return machine is not self._lost_data and all(end_s + RECOVERY_S < since_s for end_s in ends_s)
@@ -108,9 +111,9 @@ class Servers:
             self._impair(machine, "freezes", source.choice(DURATIONS_S), machine.resume)
             machine.pause()
 
-    def cut_off(self, source: random.Random) -> None:
+    def cut_off(self, source: random.Random, seconds: float | None = None) -> None:
         if machine := self._victim(source):
-            self._isolate(machine, source.choice(DURATIONS_S))
+            self._isolate(machine, seconds or source.choice(DURATIONS_S))
 
     def restart_all(self, source: random.Random) -> None:
         for machine in self._world.nodes.values():

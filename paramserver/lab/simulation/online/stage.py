@@ -51,6 +51,8 @@ class Stage:
             machine.config = replace(machine.config, lease_ms=LEASE_MS, durability=durability)
         self.stirred_s = 0.0
         """When the last event began or ended. Readers look more often after that."""
+        self.replaced_s = 0.0
+        """When a command that replaces the model last ended. A reader then needs a few round trips to follow it."""
         self._programs: list[Program] = []
         self._clients: list[SimulatedClient] = []
 

@@ -1,0 +1,65 @@
+"""Takes the quorum away, and checks what new readers still get. They have no earlier result to compare with."""
+
+from __future__ import annotations
+
+import random
+
+from paramserver.consensus.simulation.errors import Violated
+from paramserver.lab.simulation.online import counter
+from paramserver.lab.simulation.online.events import Level
+from paramserver.lab.simulation.online.readers import read
+from paramserver.lab.simulation.online.servers import RECOVERY_S, Servers
+from paramserver.lab.simulation.online.stage import FOUNDERS, Stage
+from paramserver.lab.simulation.unattended.programs import sleep, wait_until
+from paramserver.worker.errors import DeadlineExceeded, Unavailable
+
+WITHOUT_MAJORITY_S, OPENING_S = 3.0, 2.5
+LAG_S = 2.0
+"""How long one server is cut off before the next. The others have time to elect leaders and to accept pushes."""
+SPREADING_S = 0.5
+"""More than a follower needs to learn of a commit."""
+
+
+def open_without_majority(stage: Stage, servers: Servers, source: random.Random) -> None:
+    """Kill all servers but one. A new reader must then get rows from it, if it accepts stale ones."""
+    survivor, began_s = servers.kill_all_but_one(source, WITHOUT_MAJORITY_S), stage.now_s
+    if survivor is None:
+        return
+    # A handle waits for an election if its only replica has had no leader since a restart.
+    has_had_leaders = all(handle.has_had_leader for handle in survivor.handles.values())
+
+    def run() -> None:
+        try:
+            with stage.client("a new reader") as client:
+                model = client.model(counter.NAME, timeout=OPENING_S)
+                read(stage, model, client.name, Level.ANY, dense=False, timeout_s=OPENING_S)
+            stage.reach("models opened without a majority")
+        except (DeadlineExceeded, Unavailable) as error:
+            if has_had_leaders and servers.was_sound(survivor, began_s):
+                raise Violated(f"a new reader fails: server {survivor.node} has every group, but {error}") from None
+            stage.waive("opening without a majority, because the last server was impaired")
+
+    stage.tell("a new reader starts")
+    stage.begin("a new reader", run)
+
+
+def lose_quorum_later(stage: Stage, servers: Servers, source: random.Random) -> None:
+    """Cut off one server, and later a second one. New readers must prefer the replicas that went on (R7)."""
+    if len(stage.world.nodes) < FOUNDERS or not wait_until(servers.are_sound, 2 * RECOVERY_S):
+        stage.waive("the choice of a replica without a quorum, because a server was impaired before")
+        return
+    servers.cut_off(source, LAG_S + WITHOUT_MAJORITY_S)
+    sleep(LAG_S)
+    servers.cut_off(source, WITHOUT_MAJORITY_S)
+    due_s = stage.now_s - SPREADING_S
+    sleep(source.uniform(0, 1))
+    level, dense = source.choice((Level.DEFAULT, Level.ANY)), stage.story.has_dense and source.random() < 0.5
+    stage.tell(f"a new reader starts, and uses {level.value}")
+    try:
+        with stage.client("a new reader") as client:
+            model = client.model(counter.NAME, timeout=OPENING_S)
+            read(stage, model, client.name, level, dense=dense, timeout_s=OPENING_S, due_s=due_s)
+    except (DeadlineExceeded, Unavailable):
+        stage.waive("the choice of a replica without a quorum, because the read failed")
+    else:
+        stage.reach("reads beside a replica that lags")
