@@ -68,6 +68,7 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line("markers", "slow: make test-slow runs it; the default outside tests/quick.txt")
     config.addinivalue_line("markers", "rotating(count, among=None): CI runs this many cases, and the rest are long")
     config.addinivalue_line("markers", "each_value: CI runs each value of each parameter, but not each combination")
+    config.addinivalue_line("markers", "new_seed(seed): a failure of this case is replayed on the parent commit")
     config.pluginmanager.register(cpu_time)
     config.pluginmanager.register(crashes)
     config.pluginmanager.register(gpu)

@@ -6,12 +6,13 @@ chance.
 """
 
 import hashlib
+import os
 from collections import Counter
 
 import pytest
 
 from paramserver.lab.simulation.campaign import quiet
-from tests.simulation import search
+from tests.simulation import parent, search
 
 SEEDS = range(100)
 
@@ -51,6 +52,12 @@ def find_failure(run, message="", *, seeds=SEEDS):
     pytest.fail(f"no seed failed with {message!r}" if message else "no seed failed")
 
 
-def new_seed(name):
-    """Return a seed that differs for each commit and each `name`."""
-    return int.from_bytes(hashlib.sha256(f"{search.committed_tree()} {name}".encode()).digest()[:4])
+def new_seeds(name, *before):
+    """Return parameters of a test: the values `before`, and a seed that differs for each commit and each `name`.
+
+    Set `PARAMSERVER_TEST_SEEDS=FIRST:END` to repeat a seed on any commit, or to try many.
+    """
+    if chosen := os.environ.get(parent.SEEDS_VARIABLE):
+        return [pytest.param(*before, seed) for seed in range(*map(int, chosen.split(":")))]
+    seed = int.from_bytes(hashlib.sha256(f"{search.committed_tree()} {name}".encode()).digest()[:4])
+    return [pytest.param(*before, seed, marks=pytest.mark.new_seed(seed))]

@@ -1,10 +1,8 @@
 """Each commit runs a new seed of every simulation that `paramserver sim run` does not offer.
 
-`test_simulation_search.py` does the same for the kinds that it offers. A failure may be older than the commit.
-To repeat it on any commit, run `python -m tests.simulation.test_simulation_new_seeds NAME SEED`.
+`test_simulation_search.py` does the same for the kinds that it offers. A simulation that needs fixtures
+uses `new_seeds` in its own file.
 """
-
-import sys
 
 import pytest
 
@@ -16,7 +14,7 @@ from tests.simulation.memory_flips import run_flips_seed
 from tests.simulation.publishing import run_publishing_seed
 from tests.simulation.publishing_parts import run_parts_seed
 from tests.simulation.publishing_runs import run_trainer_runs_seed
-from tests.simulation.seeds import new_seed
+from tests.simulation.seeds import new_seeds
 from tests.simulation.shifted_tables import run_shifted_seed
 from tests.simulation.streams import MODES, run_stream
 from tests.simulation.system_seeds import run_changing_seed, run_cutting_seed
@@ -41,17 +39,7 @@ SIMULATIONS = {
 }
 
 
-def check(name, seed):
+@pytest.mark.parametrize(("name", "seed"), [case for name in SIMULATIONS for case in new_seeds(name, name)])
+def test_a_new_seed_passes(name, seed):
     with quiet():
         SIMULATIONS[name](seed).raise_if_failed()
-
-
-@pytest.mark.parametrize("name", SIMULATIONS)
-def test_a_new_seed_passes(name):
-    seed = new_seed(name)
-    print(f"python -m tests.simulation.test_simulation_new_seeds {name} {seed}")  # pytest shows this after a failure.
-    check(name, seed)
-
-
-if __name__ == "__main__":
-    check(sys.argv[1], int(sys.argv[2]))

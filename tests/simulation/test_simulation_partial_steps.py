@@ -13,7 +13,7 @@ from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.schedule import MS
 from paramserver.lab.simulation import changer
 from paramserver.lab.simulation.system import SystemLoad, draw_system_case, run_load
-from tests.simulation.seeds import run_until
+from tests.simulation.seeds import new_seeds, run_until
 
 
 class Abandoning(SystemLoad):
@@ -70,3 +70,8 @@ def test_an_unfinished_step_is_saved_and_loaded(monkeypatch: pytest.MonkeyPatch)
 @pytest.mark.timeout(200)
 def test_a_cut_does_not_wait_for_an_unfinished_step() -> None:
     run_until(partial(run, cutting=True), "unfinished step saved")
+
+
+@pytest.mark.parametrize("seed", new_seeds("partial steps"))
+def test_a_new_seed_passes(seed: int) -> None:
+    run(seed, keeping=seed % 2 == 0, cutting=seed % 2 == 1).raise_if_failed()

@@ -19,8 +19,9 @@ from paramserver.worker.checkpoint import files
 from paramserver.worker.push.row_step import RowStep
 from paramserver.worker.tables.applied_rows import APPLIED_KEY
 from tests.process.every_group import divide_all_tables
-from tests.sampling import rotating
+from tests.sampling import sample
 from tests.simulation.api.cluster import SimulatedCluster
+from tests.simulation.seeds import new_seeds
 
 MODES = {
     "fixed": paramserver.bsp(),
@@ -143,7 +144,7 @@ def _all_groups(monkeypatch):
     divide_all_tables(monkeypatch.setattr)
 
 
-@pytest.mark.parametrize("seed", rotating(range(24), 1))
+@pytest.mark.parametrize("seed", [*new_seeds("restores"), *sample(range(24), 0)])
 def test_verified_backups_are_restored_into_one_and_five_servers(seed, tmp_path):
     """Models of every mode have extreme values and half pushes. Restored, they continue like the originals.
 

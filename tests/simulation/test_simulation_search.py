@@ -50,13 +50,12 @@ def test_a_failure_shows_the_shrunk_case_and_a_command_that_repeats_it(monkeypat
 def test_the_verdict_is_that_of_the_commit_before_the_latest_change(tmp_path):
     """The package is a mock of `sim replay`, whose seeds pass or fail depending on the commit."""
     main = "paramserver/__main__.py"
-    package = dict.fromkeys((f"{name}/__init__.py" for name in parent.PACKAGES), "")
     fails = f"print({json.dumps({'failure': 'two leaders'})!r}); raise SystemExit(1)"
 
     def verdict():
         return parent.verdict(search.replay_words(campaign.LEDGER, 1), tmp_path)
 
-    repositories.commit(tmp_path, {**package, main: "raise SystemExit('unknown kind')"})
+    repositories.commit(tmp_path, {"paramserver/__init__.py": "", main: "raise SystemExit('unknown kind')"})
     assert "Git does not have that commit" in verdict()
     repositories.commit(tmp_path, {main: ""})
     assert "cannot run the seed: unknown kind" in verdict()
@@ -64,3 +63,12 @@ def test_the_verdict_is_that_of_the_commit_before_the_latest_change(tmp_path):
     assert "this change causes the failure" in verdict()
     repositories.write(tmp_path, {main: "# An uncommitted change."})
     assert "older than this change: two leaders" in verdict()
+
+
+def test_a_test_with_a_new_seed_is_replayed_with_that_seed(tmp_path):
+    """The repository has one test, which fails for the seed 7."""
+    test = f"import os\ndef test_seed(): assert os.environ[{parent.SEEDS_VARIABLE!r}] != '7:8'\n"
+    repositories.commit(tmp_path, {"test_one.py": test})
+    repositories.commit(tmp_path, {"test_one.py": ""})
+    assert "this change causes the failure" in parent.verdict_of_test("test_one.py", 6, tmp_path)
+    assert "older than this change: FAILED test_one.py::test_seed" in parent.verdict_of_test("test_one.py", 7, tmp_path)

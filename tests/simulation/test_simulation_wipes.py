@@ -15,6 +15,7 @@ from paramserver.consensus.simulation.roster import GroupSpec
 from paramserver.consensus.simulation.run import run_seed
 from paramserver.consensus.storage.interface import Recovery
 from paramserver.server.membership import states
+from tests.simulation.seeds import find_failure, new_seeds, run_until
 from tests.simulation.wiping import ScriptedLoad
 
 
@@ -37,17 +38,17 @@ def test_a_wiped_node_never_runs_its_old_replicas(monkeypatch: pytest.MonkeyPatc
             assert not {handle.replica for handle in node.handles.values()} & old
 
     monkeypatch.setattr(Cluster, "running", observe)
-    wiped = 0
-    for seed in range(6):
-        report = run(seed)
-        report.raise_if_failed()
-        wiped += report.faults["wiped disk"]
-    assert wiped >= 6
+    run_until(run, "wiped disk", times=4)
     assert restarted
 
 
+@pytest.mark.parametrize("seed", new_seeds("wipes"))
+def test_a_new_seed_passes(seed: int) -> None:
+    run(seed).raise_if_failed()
+
+
 def test_simulation_fails_if_wiped_node_reuses_replica_id(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Wiped nodes are patched to run their old replicas. At least one of 20 seeds fails."""
+    """Wiped nodes are patched to run their old replicas."""
     add = BareNode._add_group
 
     def under_its_old_identity(self: BareNode, runtime: NodeRuntime, recovery: Recovery, spec: GroupSpec) -> None:
@@ -56,7 +57,7 @@ def test_simulation_fails_if_wiped_node_reuses_replica_id(monkeypatch: pytest.Mo
         self.wipes = wipes
 
     monkeypatch.setattr(BareNode, "_add_group", under_its_old_identity)
-    assert any(not run(seed).ok for seed in range(20))
+    find_failure(run)
 
 
 class WipedServer(ScriptedLoad):

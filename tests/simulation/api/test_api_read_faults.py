@@ -13,6 +13,7 @@ from paramserver.lab.simulation.unattended.programs import sleep
 from tests.process.every_group import divide_all_tables
 from tests.sampling import sample
 from tests.simulation.api.cluster import SimulatedCluster
+from tests.simulation.seeds import new_seeds
 
 KEYS, DELETED = np.arange(12), np.arange(100, 400)
 TIMEOUT_S = 0.1
@@ -124,7 +125,7 @@ def disturb(cluster, source):
     sleep(source.uniform(0.2, 1))
 
 
-@pytest.mark.parametrize("seed", sample(range(40), 2))
+@pytest.mark.parametrize("seed", [*sample(range(40), 2), *new_seeds("read faults")])
 def test_no_read_goes_back_or_exceeds_its_age(cluster, monkeypatch, seed):
     source, stopped = random.Random(seed), []
     if source.random() < 0.5:

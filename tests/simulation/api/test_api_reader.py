@@ -33,6 +33,7 @@ from tests.simulation.api.reader_calls import (
     matrices,
     rows_request,
 )
+from tests.simulation.seeds import new_seeds
 
 SGD = paramserver.sgd(1.0)
 KEYS = np.arange(-20, 20)
@@ -205,7 +206,7 @@ def test_a_probe_does_not_confirm_a_replica_that_has_missed_a_push(cluster, clie
     assert counts(stream.ask(request)) == {1}
 
 
-@pytest.mark.parametrize(("seed", "parts"), [(0, 1), (1, 3)])
+@pytest.mark.parametrize(("parts", "seed"), [(1, 0), (3, 1), *new_seeds("reads by name", 3)])
 def test_concurrent_reads_include_every_acknowledged_push(cluster, client, monkeypatch, seed, parts):
     """Two streams per server read while a worker pushes at random times, and while each server is cut off in turn."""
     monkeypatch.setattr(table_groups, "parts_for", lambda *_, **__: parts)

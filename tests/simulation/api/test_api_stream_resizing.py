@@ -13,6 +13,7 @@ from paramserver.lab.simulation.unattended.programs import sleep
 from tests.process.online_helpers import COMPAT
 from tests.sampling import sample
 from tests.simulation.counted_events import COLUMNS, MemorySource, counter, miscounted, push, train
+from tests.simulation.seeds import new_seeds
 
 MODES = {"asp": paramserver.asp(), "ssp": paramserver.ssp(1), "bsp": paramserver.bsp()}
 LEASE_S = 11
@@ -206,7 +207,7 @@ class Job:
 
 
 @pytest.mark.parametrize("mode", MODES)
-@pytest.mark.parametrize("seed", sample(range(40), 1))
+@pytest.mark.parametrize("seed", [*new_seeds("resized streams"), *sample(range(40), 0)])
 def test_each_event_counts_once_through_random_faults(cluster, client, mode, seed, tmp_path):
     job = Job(cluster, MODES[mode], seed)
     job.run(client, tmp_path / "saved.npz")
