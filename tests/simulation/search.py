@@ -22,9 +22,10 @@ SEEDS_PER_KIND = {
     campaign.IMPAIRED: 2,
     campaign.UNATTENDED: 2,
     campaign.STORIES: 12,
+    campaign.ONLINE: 8,
 }
 """Together they need about three CPU minutes on a 2 GHz Xeon. A count, unlike a time limit, can be repeated."""
-ON_TRIAL = (campaign.ONLINE,)
+ON_TRIAL = ()
 """The kinds that get no new seeds in CI, where a mistake in their checks would fail unrelated commits.
 
 Move a kind to `SEEDS_PER_KIND` once 3,000 consecutive seeds have passed on one commit, half of them on each protocol.

@@ -1,11 +1,12 @@
 """The stories of an online service are repeatable, can fail each of their checks, and shrink to a short script.
 
-These tests play short written stories. Random ones join `test_simulation_search.py` once they have left their trial.
+Most of these tests play short written stories. `test_simulation_search.py` plays random ones at each commit.
 """
 
 import gc
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -21,8 +22,35 @@ from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.lookup import TableRows
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.errors import CheckpointError, DeadlineExceeded, FailedPrecondition
+from tests.mutations import catalogue
+from tests.simulation.seeds import find_failure
 
 CASE = replace(campaign.draw_case(0, kind=campaign.ONLINE), nodes=1, groups=1)
+REVERTED_FIXES = (
+    # Readers
+    "any_read_is_never_confirmed",
+    "lookup_ignores_its_limit",
+    "lookup_skips_quorum_check",
+    "opening_needs_a_leader",
+    "reader_does_not_follow",
+    "reader_forgets_edits",
+    "reader_keeps_no_floor",
+    "timeout_teaches_nothing",
+    "unconfirmed_read_has_no_age",
+    "unconfirmed_read_takes_any_replica",
+    # Streams
+    "bundle_drops_its_position",
+    "interrupted_push_counts_as_applied",
+    "merged_parts_drop_half_a_push",
+    "new_partitions_ignored",
+    "push_in_flight_looks_interrupted",
+    "resize_drops_half_batches",
+    "stream_ignores_pending_offsets",
+    "successor_goes_unnoticed",
+    # Backups and changes
+    "change_multiplies_other_rates",
+    "overflowed_backup_is_rejected",
+)
 
 
 def story(*kinds, pause_s=0.2, **traits):
@@ -119,3 +147,11 @@ def test_a_failing_story_shrinks_to_the_event_that_it_needs(monkeypatch):
     shrunk = shrink_online_story(CASE, run_online_case(CASE, told), told).report
     assert (shrunk.ok, shrunk.faults, shrunk.plan[0]) == (False, {"set_rate": 1}, "a story with mode asp, ranks=1")
     assert "an operator sets" in shrunk.plan[1]
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("mutation", REVERTED_FIXES)
+def test_a_random_story_fails_if_a_fix_is_reverted(monkeypatch, mutation):
+    catalogue.find(mutation).install(monkeypatch)
+    find_failure(partial(campaign.run_one, kind=campaign.ONLINE), seeds=range(500))
