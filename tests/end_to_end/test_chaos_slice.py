@@ -72,6 +72,7 @@ def test_slice_suite_has_no_lost_updates_duplicates_or_hangs(tmp_path: Path) -> 
     assert processes_using(tmp_path) == []
 
 
+@pytest.mark.rotating(1, among="chaos runs")
 @pytest.mark.timeout(180)
 def test_elastic_training_survives_worker_loss_and_join(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The plan kills one worker permanently and adds another. The run passes and measures one stall per fault."""
@@ -90,6 +91,7 @@ def test_elastic_training_survives_worker_loss_and_join(tmp_path: Path, capsys: 
     assert f"training stalled for {stall_ms:.0f} ms" in err
 
 
+@pytest.mark.rotating(1, among="chaos runs")
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("protocol", ["raft", pytest.param("paxos", marks=pytest.mark.long)])
 def test_interrupted_run_with_a_large_model_keeps_its_results(tmp_path: Path, protocol: str) -> None:
@@ -112,6 +114,7 @@ def test_interrupted_run_with_a_large_model_keeps_its_results(tmp_path: Path, pr
     assert processes_using(tmp_path) == []
 
 
+@pytest.mark.rotating(1, among="chaos runs")
 @pytest.mark.timeout(180)
 def test_network_faults_run_on_network_namespaces(tmp_path: Path) -> None:
     """Two partitions and a rate limit affect real packets. The run passes, and each partition changes a leader."""

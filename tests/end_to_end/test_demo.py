@@ -103,6 +103,7 @@ def test_bf16_demo_is_bit_identical_to_its_fault_free_run(demo_run: DemoRun) -> 
         assert (weights & 0xFFFF).any(), "servers keep fp32"
 
 
+@pytest.mark.rotating(1, among="other demos")
 @pytest.mark.parametrize("mode", ["asp", pytest.param("ssp", marks=pytest.mark.long)])
 def test_the_asynchronous_demo_counts_every_push(mode: str) -> None:
     """The final version equals the number of pushes. The verdict detects a flipped bit and a wrong push count."""
@@ -195,6 +196,7 @@ def test_table_demo_is_bit_identical_after_kills(capsys: pytest.CaptureFixture[s
     )
 
 
+@pytest.mark.rotating(1, among="other demos")
 def test_rounds_demo_is_bit_identical_to_replay(tmp_path: Path) -> None:
     """Workers join, die and leave, and a server is killed. Replaying the recorded rounds gives identical weights."""
     out, err = io.StringIO(), io.StringIO()

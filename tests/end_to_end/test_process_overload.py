@@ -36,6 +36,7 @@ NO_READ_AHEAD = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 65_
 ROOT = Path(__file__).resolve().parents[2]
 
 
+@pytest.mark.rotating(1, among="overload")
 @pytest.mark.usefixtures("no_forks")
 def test_fault_26_tenfold_load_is_shed_without_leader_change(tmp_path: Path) -> None:
     """The overload benchmark sends all pulls to one model. Its checks pass, and streams and sums stay within limits."""
@@ -48,6 +49,7 @@ def test_fault_26_tenfold_load_is_shed_without_leader_change(tmp_path: Path) -> 
     assert max(peaks["sums_bytes_most"] for peaks in most) <= 16 * MIB
 
 
+@pytest.mark.rotating(1, among="overload")
 def test_fault_29_workers_resume_after_outage_without_retry_storm(tmp_path: Path) -> None:
     """All servers are killed and restarted under eight workers. Every worker resumes within its retry budget."""
     pushers = 8

@@ -34,6 +34,7 @@ with paramserver.connect(servers, timeout=200) as client:
 """
 
 
+@pytest.mark.rotating(2, among="earlier releases")
 @pytest.mark.timeout(400)
 def test_every_push_counts_once_and_batches_begin_after_the_last_upgrade(tmp_path):
     """Afterwards, the cluster rejects a downgraded server, which could not apply the batches."""

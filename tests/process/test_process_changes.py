@@ -136,6 +136,7 @@ def test_a_checkpoint_of_version_8_has_a_history_and_two_cohorts():
     assert saved.scalars[0].tolist() == pytest.approx([0.9**2, 0.999**2, 0.9, 0.999])
 
 
+@pytest.mark.rotating(2, among="earlier releases")
 @pytest.mark.timeout(400)
 def test_servers_of_0_6_0_reject_only_what_needs_a_record(tmp_path):
     options = ServerOptions(environment=environment_of("bf8fb775"))

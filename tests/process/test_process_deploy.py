@@ -127,6 +127,7 @@ def await_success(child: Child, timeout_s: float = 90) -> None:
     assert child.code == 0, child.last_words()
 
 
+@pytest.mark.rotating(1, among="deployments")
 def test_compose_services_start_and_train(machines: Machines) -> None:
     """The Compose file's commands create certificates, start three servers and train. The health check passes, and
     every node's metrics count the steps.
@@ -177,6 +178,7 @@ def variables(container: Mapping[str, Any], index: int) -> dict[str, str]:
     }
 
 
+@pytest.mark.rotating(1, among="deployments")
 def test_kubernetes_manifests_start_train_back_up_and_stop(machines: Machines) -> None:
     """The manifests' servers pass all probes, the Job trains, and the CronJob takes a backup. After one pod stops, the
     hook of a second waits until the first is back. A fourth pod then joins without a command.

@@ -72,6 +72,7 @@ def assert_old_clients_are_rejected(cluster, older, checkpoint):
         assert message in old.last_words() + old.output()
 
 
+@pytest.mark.rotating(2, among="earlier releases")
 @pytest.mark.timeout(400)
 def test_new_features_are_rejected_until_all_servers_of_8a74d9f_are_upgraded(tmp_path):
     """Three servers are upgraded in turn, and new features work only after the last. Old clients then reject the new

@@ -123,6 +123,7 @@ def test_a_cluster_name_and_a_directory_keep_callers_from_another_cluster(fleet:
     assert production.address in fleet.run(both, "node", "list", "--cluster-name=production")
 
 
+@pytest.mark.rotating(2, among="earlier releases")
 @pytest.mark.timeout(300)
 def test_a_joined_cluster_of_0_10_0_upgrades_in_place_and_gains_a_name(fleet: Joiners, tmp_path: Path) -> None:
     """A worker trains between the restarts, and starts again each time with its session file. In the middle, a new

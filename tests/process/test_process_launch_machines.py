@@ -102,6 +102,7 @@ def job(cluster, request):
     return "--servers", cluster.endpoints, "--rdzv-id", request.node.name, "--grace", 0
 
 
+@pytest.mark.rotating(2, among="launchers")
 @pytest.mark.timeout(240)
 def test_host_that_loses_its_disk_is_rebuilt(machines, monkeypatch):
     """Two of three hosts lose their disks in turn and are rebuilt, and the result is correct. Launchers with a
@@ -136,6 +137,7 @@ def test_host_that_loses_its_disk_is_rebuilt(machines, monkeypatch):
     assert all(final(3) in launcher.output for launcher in launchers)
 
 
+@pytest.mark.rotating(2, among="launchers")
 @pytest.mark.timeout(240)
 def test_servers_stay_up_for_final_save_after_sigterm(machines):
     """All launchers and servers receive SIGTERM. A worker can still save, and the next launch resumes at step 3."""

@@ -208,6 +208,7 @@ def test_a_machine_that_never_starts_is_named(node, node_rank, cause):
     assert "] started" not in launcher.output
 
 
+@pytest.mark.rotating(2, among="launchers")
 def test_hosts_survive_the_loss_of_each_launcher(machines):
     """The launchers of node ranks 2 and 0 are killed and replaced in turn. All workers restart twice and finish."""
     hosts = ",".join(f"127.0.0.1:{port}" for port in machines.enter_context(ReservedPorts(3)).numbers)
@@ -232,6 +233,7 @@ def test_hosts_survive_the_loss_of_each_launcher(machines):
     assert "the launcher of node rank 0 was lost: restart 2 of 3" in launchers[1].output
 
 
+@pytest.mark.rotating(2, among="launchers")
 def test_a_stopped_host_keeps_its_server_only_for_hosts_that_stop_too(machines):
     """Two of three launchers are stopped. Both stay while one's worker saves, and then leave the third behind."""
     hosts = ",".join(f"127.0.0.1:{port}" for port in machines.enter_context(ReservedPorts(3)).numbers)

@@ -22,6 +22,7 @@ STORED = shared_name(2, "ab")
 SHARED = {STORED: replace(TABLE, members=(Member("a", 10, 0.0, 1), Member("b", 10, 0.0, 2)))}
 
 
+@pytest.mark.rotating(2, among="earlier releases")
 @pytest.mark.timeout(400)
 def test_edits_and_changes_wait_for_the_last_server_of_09949b0c(tmp_path):
     options = ServerOptions(environment=environment_of("09949b0c"))

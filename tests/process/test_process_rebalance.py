@@ -26,6 +26,7 @@ def members(cluster):
     return Admin(cluster.running_endpoints.split(","), timeout_s=PATIENT_S).members()
 
 
+@pytest.mark.rotating(1, among="rebalancing")
 def test_a_cluster_is_spread_over_its_zones_and_shrinks_during_training(tmp_path):
     """`rebalance` gives every group a replica in each zone, then drains two of five nodes. The result is unchanged."""
     zones = dict(enumerate("aabcc", 1))
@@ -67,6 +68,7 @@ def peak_bytes(pid):
     return 1024 * int(next(line for line in lines if line.startswith("VmHWM")).split()[1])
 
 
+@pytest.mark.rotating(1, among="rebalancing")
 @pytest.mark.usefixtures("no_forks")
 def test_memory_is_estimated_checked_and_returned(tmp_path):
     """Peak memory stays within the estimate, an oversized model is rejected, and a drained server frees memory."""

@@ -122,6 +122,7 @@ def test_only_addresses_of_this_machine_are_local():
     assert on_this_host(["127.0.0.1:7101", "localhost:7102", "a..b:7103"]) == {"127.0.0.1:7101", "localhost:7102"}
 
 
+@pytest.mark.rotating(2, among="earlier releases")
 @pytest.mark.timeout(300)
 def test_stripes_begin_when_all_servers_of_652e0370_are_upgraded(tmp_path):
     """Models are contiguous during a rolling upgrade, and new ones are striped after it. Both layouts train

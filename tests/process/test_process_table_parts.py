@@ -51,6 +51,7 @@ def expected(alone):
     return result(alone)
 
 
+@pytest.mark.rotating(2, among="earlier releases")
 @pytest.mark.timeout(600)
 def test_a_grown_cluster_divides_a_model_again_and_older_workers_finish_it(expected, tmp_path, monkeypatch):
     """The model has admission counts, expiring rows and clipping. The first division is interrupted at its end."""

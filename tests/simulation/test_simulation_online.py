@@ -4,6 +4,7 @@ Most of these tests play short written stories. `test_simulation_search.py` play
 """
 
 import gc
+import weakref
 from collections import Counter
 from dataclasses import replace
 from functools import partial
@@ -84,16 +85,13 @@ def test_a_story_is_repeatable_across_a_restore():
     assert (first.trace_hash, first.plan) == (second.trace_hash, second.plan)
 
 
-def test_a_finished_story_is_freed():
+def test_a_finished_story_is_freed(monkeypatch):
     """Otherwise, a sweep would need about 100 MB per seed."""
-
-    def worlds():
-        gc.collect()
-        return sum(type(one) is World for one in gc.get_objects())
-
-    before = worlds()
+    worlds, close = [], World.close
+    monkeypatch.setattr(World, "close", lambda world: (worlds.append(weakref.ref(world)), close(world)))
     run_online_case(CASE, story(Kind.SET_RATE, readers=(Reader((Level.STALE,)),))).raise_if_failed()
-    assert worlds() <= before
+    gc.collect()
+    assert [world() for world in worlds] == [None]
 
 
 def test_a_batch_that_is_pushed_again_fails_the_story(monkeypatch):

@@ -5,6 +5,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from paramserver.lab.cluster import Cluster
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
@@ -27,6 +29,7 @@ print("Keras", {device.id for weight in example["network"]().weights for device 
 """
 
 
+@pytest.mark.rotating(1, among="examples on JAX")
 def test_the_second_rank_computes_on_the_second_device():
     flags = f"{os.environ.get('XLA_FLAGS', '')} --xla_force_host_platform_device_count=2"
     variables = {"XLA_FLAGS": flags, "JAX_PLATFORMS": "cpu", "KERAS_BACKEND": "jax", "LOCAL_RANK": "1"}

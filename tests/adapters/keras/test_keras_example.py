@@ -18,6 +18,7 @@ WAIT_S = 240.0
 pytestmark = [pytest.mark.long] * (os.environ.get("KERAS_BACKEND") == "torch")  # CI runs it on JAX.
 
 
+@pytest.mark.rotating(1, among="examples on JAX")
 @pytest.mark.timeout(WAIT_S + 30)
 def test_two_workers_learn_the_classes_that_only_the_other_has(tmp_path):
     """Worker 0 gets the even labels and worker 1 the odd labels. Both reach the same accuracy, above 50%.

@@ -4,6 +4,7 @@ import subprocess
 import sys
 
 import numpy as np
+import pytest
 import torch
 
 import paramserver
@@ -68,6 +69,7 @@ def train_kind(client, kind, number, steps):
     return net[-1].state_dict(), average and average.values
 
 
+@pytest.mark.rotating(2, among="stored runs")
 def test_backup_restores_more_models_than_the_pin_limit(tmp_path):
     """A backup has `PINS_MAX + 1` models of each kind. They all continue bit-identically on a new cluster."""
     numbers = range(PINS_MAX + 1)

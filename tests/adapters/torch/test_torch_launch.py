@@ -151,6 +151,7 @@ Job.abort_hung = abort_if_hung
 """On a busy machine, importing PyTorch takes longer than the test's short watchdog timeout."""
 
 
+@pytest.mark.rotating(2, among="launched trainers")
 def test_the_watchdog_finds_hangs_before_between_and_after_the_steps(tmp_path, cluster):
     """Rank 0 hangs during setup, before each epoch and after the loop. The watchdog restarts it, and the job
     finishes.

@@ -7,6 +7,8 @@ import os
 import signal
 import sys
 
+import pytest
+
 from paramserver.lab.cluster import Cluster
 from tests.unit.cli.launchers import Launcher
 
@@ -33,6 +35,7 @@ os._exit(0)  # gloo's threads can abort the process while the interpreter shuts 
 """
 
 
+@pytest.mark.rotating(2, among="launched trainers")
 def test_ddp_on_two_machines_restarts_once_with_its_lazy_imports_preloaded(tmp_path):
     """One of two workers is killed. Each launcher restarts once, from a standby that has imported `torch._dynamo`."""
     (tmp_path / "train.py").write_text(SCRIPT)

@@ -45,6 +45,7 @@ print("stored", run.durable_step, "watched", os.path.getsize(os.environ["PARAMSE
 """
 
 
+@pytest.mark.rotating(2, among="launched trainers")
 @pytest.mark.skipif(bool(lab.unavailable()), reason="needs network namespaces")
 def test_groups_connect_although_host_names_resolve_to_loopback(tmp_path):
     """Rank 0 also knows the address of the store only as a loopback address."""
@@ -60,6 +61,7 @@ def test_groups_connect_although_host_names_resolve_to_loopback(tmp_path):
             assert (job.wait(110), "stored 2 False" in job.output()) == (0, True), job.output()
 
 
+@pytest.mark.rotating(2, among="launched trainers")
 def test_watchdog_prints_the_stack_of_a_hung_loop_and_restarts_it():
     with Cluster(1) as cluster:
         command = [*PARAMSERVER, "launch", "--restart-together", "--cold-restarts", "--watchdog", "4"]

@@ -323,6 +323,7 @@ def test_a_prefetching_tracked_loader_resumes_exactly(client, workers):
     assert run(name) == run(next(NAMES))
 
 
+@pytest.mark.rotating(2, among="stored runs")
 @pytest.mark.timeout(600)
 def test_three_days_with_kills_equal_three_days_without(tmp_path, monkeypatch, capsys, caplog):
     """Three workers run each day twice. Leaders are killed during the changes, and a worker crashes on each day."""

@@ -357,6 +357,7 @@ def test_a_full_disk_fails_a_job_at_once_and_later_only_warns(one_server, name, 
     assert (kept(name, one_server), steps_in(store)) == ([(1,)], [1])
 
 
+@pytest.mark.rotating(2, among="stored runs")
 def test_leaders_that_die_at_each_stage_lose_no_version(name, store, monkeypatch):
     """The leaders of the metadata and the data are killed after a share, a manifest, a commit and a deletion."""
     stages = ["share", "manifest", "history", "remove"]
@@ -497,6 +498,7 @@ def test_a_run_is_shown_backed_up_and_deleted(one_server, name, store, tmp_path,
     assert fit(f"{name}-copy", one_server, 4) == (3, {4: seen[4]})
 
 
+@pytest.mark.rotating(2, among="stored runs")
 def test_a_run_survives_kills_of_its_s3_server(one_server, name, s3, monkeypatch, caplog, command):
     """MinIO is killed before a share, a manifest, a list and a deletion, and returns after each failure."""
     url, stages = "s3://bucket/runs", ["write share", "write manifest", "create list", "remove -0-"]
