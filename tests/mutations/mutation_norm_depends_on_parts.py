@@ -1,5 +1,7 @@
 """The norm for clipping adds the norms of a table's parts instead of their squares."""
 
+import math
+
 import pytest
 
 from paramserver.worker.push.control import StepControl
@@ -17,6 +19,6 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def with_sum_of_norms(self, view, norm):
         is_computed = self._clips and not self._applied and norm >= 0
-        release(self, view, sum(self._sums.values()) if is_computed else norm)
+        release(self, view, math.fsum(self._sums.values()) if is_computed else norm)
 
     monkeypatch.setattr(StepControl, "_release", with_sum_of_norms)
