@@ -50,6 +50,8 @@ CLOSE_TIMEOUT_S = 2.0
 """How long closing a client waits for the cluster to release its ranks. After that, their leases simply expire."""
 LOOK_S, LOOKS_TO_LOG, LOOKS_BETWEEN_LOGS = 3.0, 3, 10
 """How often a waiting call checks for progress, and after how many checks it first logs and logs again."""
+EARLY_S = 1e-6
+"""An event loop rounds the time of a timer. A call that its timer ends this much too early has still timed out."""
 
 CANNOT_REACH = "but this worker cannot reach it"
 """The part of a diagnosis that blames the worker's connection, and not the servers."""
@@ -169,7 +171,7 @@ class Budget:
 
     @property
     def expired(self) -> bool:
-        return self._clock() >= self._deadline_s
+        return self._clock() >= self._deadline_s - EARLY_S
 
     def part(self, longest_s: float) -> float:
         """Return the timeout for one attempt, which is `longest_s` or the remaining time if that is shorter."""

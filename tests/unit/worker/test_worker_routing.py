@@ -121,6 +121,17 @@ def test_time_budget_limits_each_attempt_and_then_expires() -> None:
         budget.check("no leader")
 
 
+def test_budget_has_expired_when_its_timer_runs_although_the_deadline_was_rounded():
+    """Otherwise, the call would not record which server was silent (R12 silent-servers)."""
+    now = [2.119708]
+    budget = Budget(0.1, "a call", clock=lambda: now[0])
+    now[0] = 2.2197
+    assert not budget.expired
+    now[0] = 2.219708
+    assert budget.remaining_s > 0
+    assert budget.expired
+
+
 @pytest.mark.parametrize("timeout", [0, -1, float("nan"), float("inf"), 10 * 365 * 86_400])
 def test_non_positive_or_excessive_timeout_is_rejected(timeout: float) -> None:
     """Zero, negative, NaN, infinite and ten-year timeouts raise InvalidArgument."""
