@@ -6,7 +6,6 @@ from dataclasses import replace
 from functools import partial
 
 import numpy as np
-import pytest
 
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.lab.simulation import campaign
@@ -121,13 +120,8 @@ class EditLoad(SystemLoad):
 
 
 def run_edits_seed(seed, protocol="raft"):
-    async def inline(function, *arguments):
-        return function(*arguments)
-
     case = campaign.draw_case(seed, kind=campaign.SYSTEM, nodes=3, protocol=protocol)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(asyncio, "to_thread", inline)
-        return run_load(case, EditLoad(seed=seed, load_ms=case.options.load_ms, changing=True))
+    return run_load(case, EditLoad(seed=seed, load_ms=case.options.load_ms, changing=True))
 
 
 class CohortLoad(SystemLoad):

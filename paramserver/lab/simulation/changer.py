@@ -12,12 +12,13 @@ from dataclasses import replace
 from functools import partial
 
 from paramserver.consensus.simulation.errors import Violated
-from paramserver.consensus.simulation.loop import VirtualLoop, virtual_loop
+from paramserver.consensus.simulation.loop import VirtualLoop
 from paramserver.consensus.simulation.node import CLUSTER
 from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.calls import Caller, SimulatedNetwork, address_of
 from paramserver.lab.simulation.interface import System
+from paramserver.lab.simulation.loop import threadless_loop
 from paramserver.lab.simulation.reference import Training
 from paramserver.numerics.types import float32
 from paramserver.wire.block_runs import blocks_in
@@ -95,7 +96,7 @@ class SimulatedChanger:
         def later(delay_us: int, action: object) -> None:
             scheduler.after(delay_us, lambda: action() if self.life == life else None)  # type: ignore[operator]
 
-        loop = virtual_loop(later, lambda: scheduler.now_us)
+        loop = threadless_loop(later, lambda: scheduler.now_us)
         self._loops.append(loop)
         caller = Caller(system.cluster, self.name, self._random, later=later, service=system.service, keep=system.line)
         with loop.running():
