@@ -4,7 +4,8 @@ Until the replica is rebuilt, workers may receive wrong values and servers may r
 so that later updates cannot correct it.
 
 Replicas detect a flip by comparing their states. If only two replicas take part and they differ, they cannot tell which
-of them is right. A flip is therefore injected only if all other replicas of the group are correct and running.
+of them is right. A flip is therefore injected only if all other replicas of the group are correct and running. None may
+need a snapshot either, because a leader sends none while the replicas differ.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from functools import partial
 
 import numpy as np
 
-from paramserver.consensus.core.interface import GroupId
+from paramserver.consensus.core.interface import GroupId, Status
 from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.numerics.types import Flat
@@ -90,6 +91,7 @@ class WrongMemory:
             group in host.handles and not cluster.roster.impaired and not host.handles[group].distrusted
             for host in hosts
         )
+        able = able and _can_follow_the_log([host.handles[group].status().core for host in hosts])
         target = leads if flip.leads else source.choice([node for node in homes if node != leads])
         machine = cluster.nodes[target].machines[group].inner if able and target is not None else None
         parts = _parts(machine) if isinstance(machine, ShardMachine) and not self.may_be_wrong(group) else []
@@ -102,6 +104,14 @@ class WrongMemory:
         cluster.faults["memory flip"] += 1
         cluster.trace.add("fault", f"n{target}: group {group}, element {element} of the {what} is another")
         self._hits[group] = Hit(machine, machine.shards)
+
+
+def _can_follow_the_log(statuses: Sequence[Status | None]) -> bool:
+    """Return whether every replica runs, and has all entries that any of them may discard."""
+    running = [status for status in statuses if status is not None]
+    if len(running) < len(statuses):
+        return False
+    return min(status.commit_index for status in running) >= max(status.snapshot_index for status in running)
 
 
 def _parts(machine: ShardMachine) -> list[tuple[str, Flat]]:
