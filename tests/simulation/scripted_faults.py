@@ -73,7 +73,12 @@ HEALING = {
     ),
     "changing leader": Script(servers(4), ("the_metadata_leader_keeps_changing",)),
     "broken link": Script(servers(4), ("only_the_metadata_leader_loses_a_server",), groups=3),
-    "missed voter": Script(in_zones("aabb"), ("the_survey_misses_the_only_voter_in_a_zone",), groups=3),
+    "missed voter": Script(
+        in_zones("aabb"),
+        ("the_survey_misses_the_only_voter_in_a_zone",),
+        groups=3,
+        reaches=("voters that only the survey missed",),
+    ),
     "zone outage": Script(in_zones("abcab"), ("a_zone_has_an_outage",)),
     "shared machines": Script(on_machines("aabbcc"), ("several_servers_die_at_once",), founders=6),
     "maintenance": Script(servers(4), ("a_server_is_in_maintenance",)),

@@ -124,7 +124,7 @@ def test_fault_07_replica_with_corrupt_log_does_not_lead_or_serve() -> None:
 def test_fault_08_group_recovers_from_flipped_bit_in_snapshot(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(damage, "SNAPSHOT_CHANCE", 1.0)
     flip = of_leader(FaultKind.FLIP, 1500, 200, amount=seed)
-    run = prepare([flip], seed=seed, options=SMALL_SNAPSHOTS).run((1500, 1700))
+    run = prepare([flip], seed=seed, options=SMALL_SNAPSHOTS).run((1500, 1700), during=False)
     assert ".snapshot" in run.report.trace
     assert not run.cluster.roster.impaired
 

@@ -17,7 +17,7 @@ from tests.simulation.seeds import run_until
 
 def check(name, first_seed):
     script = SCRIPTS[name]
-    run_until(script.run, (*script.episodes, *script.reaches), seeds=range(first_seed, first_seed + 5))
+    run_until(script.run, (*script.episodes, *script.reaches), seeds=range(first_seed, first_seed + 20))
 
 
 @pytest.mark.parametrize("name", SCRIPTS)

@@ -249,6 +249,7 @@ def the_survey_misses_the_only_voter_in_a_zone(fleet: Fleet) -> bool:
                 is_cut_off = wait_until(partial(_leads, fleet, here, group), 2 * HEAL_AFTER_S, 0.1)
             if not is_cut_off and world.configuration(group) != before:
                 raise Violated(f"healing changed group {group}, whose voters all kept up with its leader")
+            world.counts["voters that only the survey missed"] += not is_cut_off
             world.network.heal(links)
             return True
     return False
