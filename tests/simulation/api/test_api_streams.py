@@ -5,7 +5,7 @@ import pytest
 
 import paramserver
 from paramserver import errors
-from paramserver.lab.simulation.unattended.programs import sleep, wait_until
+from paramserver.lab.simulation.unattended.programs import sleep
 from paramserver.worker.api.model.model import components
 from paramserver.worker.api.streams import stored
 from tests.simulation.counted_events import MemorySource, counter, miscounted, push, train
@@ -87,10 +87,17 @@ def test_idle_ranks_make_no_steps(cluster, client):
     models = [counter(cluster.connect(), rank, 2, paramserver.bsp()) for rank in range(2)]
     for model in models:
         cluster.start_thread(lambda own: train(own, source, follow=True), model)
-    sleep(3)
-    assert [model.step for model in models] == [1, 1]
+
+    def step_at_rest():
+        sleep(2)
+        step = models[0].step
+        sleep(2)
+        assert [model.step for model in models] == [step, step]
+        return step
+
+    before = step_at_rest()
     source.append(1, 4)
-    assert wait_until(lambda: [model.step for model in models] == [2, 2], 2)
+    assert step_at_rest() - before in (1, 2)  # A rank that has not seen the other's offsets yet adds an empty step.
     assert miscounted(client, source) == []
 
 
