@@ -52,11 +52,13 @@ class Case:
     def specs(self) -> tuple[GroupSpec, ...]:
         return spread_groups(self.node_ids, self.group_ids, self.replicas)
 
+    def describe_cluster(self) -> str:
+        return f"seed {self.seed}: {self.nodes} nodes, {self.groups} groups of {min(self.replicas, self.nodes)}"
+
     def describe(self) -> str:
-        size = f"{self.nodes} nodes, {self.groups} groups of {min(self.replicas, self.nodes)}"
         load = f"{self.clients} clients each, load for {self.options.load_ms} ms, {len(self.plan)} faults"
         load += ", durability replicated" if self.options.replicated else ""
-        lines = [f"seed {self.seed}: {size}, {load}", f"surroundings: {self.profile}"]
+        lines = [f"{self.describe_cluster()}, {load}", f"surroundings: {self.profile}"]
         return "\n".join([*lines, *(f"{fault.at_ms:8} ms  {fault.describe()}" for fault in self.plan)])
 
     def on_fewer_nodes(self, nodes: int) -> Case:

@@ -42,9 +42,10 @@ def run(values: flags.Values, problems: list[str]) -> int:
     if report.trace:
         print(report.trace)
         print()
-    print(case.describe())
-    if kind in campaign.SCRIPTED:
-        print(*report.plan, sep="\n")
+    if kind in campaign.SCRIPTED:  # A story brings its own load and faults.
+        print(case.describe_cluster(), *report.plan, sep="\n")
+    else:
+        print(case.describe())
     print(f"\nseed {seed}: {report.failure or 'fine'}")
     shown = {
         "seed": seed,

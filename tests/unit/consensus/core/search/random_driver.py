@@ -376,6 +376,7 @@ def main() -> None:
     for seed in range(options.seed, options.seed + options.count):
         seen += run_seed(options.protocol, seed)
     print(*(f"{number:>9,} {event}" for event, number in sorted(seen.items())), sep="\n")
+    print(f"no violation in seeds {options.seed} to {options.seed + options.count - 1}")
 
 
 if __name__ == "__main__":
