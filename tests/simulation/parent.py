@@ -47,9 +47,8 @@ def verdict_of_test(test, seed, root=ROOT):
     def failure_in(output):
         return next((line for line in output.splitlines() if line.startswith("FAILED ")), "")
 
-    seeds = f"{seed}:{seed + 1}"
-    sentence = _verdict(root, ["pytest", "-q", "-rf", test], {SEEDS_VARIABLE: seeds}, failure_in)
-    return f"{sentence}\n\nTo repeat it, run: {SEEDS_VARIABLE}={seeds} pytest {shlex.quote(test)}"
+    sentence = _verdict(root, ["pytest", "-q", "-rf", test], {SEEDS_VARIABLE: str(seed)}, failure_in)
+    return f"{sentence}\n\nTo repeat it, run: {SEEDS_VARIABLE}={seed} pytest {shlex.quote(test)}"
 
 
 def _verdict(root, words, variables, failure_in):

@@ -55,9 +55,10 @@ def find_failure(run, message="", *, seeds=SEEDS):
 def new_seeds(name, *before):
     """Return parameters of a test: the values `before`, and a seed that differs for each commit and each `name`.
 
-    Set `PARAMSERVER_TEST_SEEDS=FIRST:END` to repeat a seed on any commit, or to try many.
+    Set `PARAMSERVER_TEST_SEEDS` to a seed or to `FIRST:END` to choose the seeds. They are not replayed on the parent.
     """
     if chosen := os.environ.get(parent.SEEDS_VARIABLE):
-        return [pytest.param(*before, seed) for seed in range(*map(int, chosen.split(":")))]
+        first, _, end = chosen.partition(":")
+        return [pytest.param(*before, seed) for seed in range(int(first), int(end or int(first) + 1))]
     seed = int.from_bytes(hashlib.sha256(f"{search.committed_tree()} {name}".encode()).digest()[:4])
     return [pytest.param(*before, seed, marks=pytest.mark.new_seed(seed))]

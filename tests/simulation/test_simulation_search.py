@@ -67,7 +67,7 @@ def test_the_verdict_is_that_of_the_commit_before_the_latest_change(tmp_path):
 
 def test_a_test_with_a_new_seed_is_replayed_with_that_seed(tmp_path):
     """The repository has one test, which fails for the seed 7."""
-    test = f"import os\ndef test_seed(): assert os.environ[{parent.SEEDS_VARIABLE!r}] != '7:8'\n"
+    test = f"import os\ndef test_seed(): assert os.environ[{parent.SEEDS_VARIABLE!r}] != '7'\n"
     repositories.commit(tmp_path, {"test_one.py": test})
     repositories.commit(tmp_path, {"test_one.py": ""})
     assert "this change causes the failure" in parent.verdict_of_test("test_one.py", 6, tmp_path)
