@@ -55,6 +55,7 @@ def test_default_workloads_report_rates_and_the_predictions_of_plan(bench, capsy
     assert result["passed"]
     assert err.index("slow the cluster's other models: job") < err.index("lookups: 2 clients in 2 processes")
     assert err.count("per second, median") == 3
+    assert "no effect" not in err
     lookups, updates, dense = result["workloads"]
     for one in result["workloads"]:
         assert one["per_s"] == one["operations"] / one["seconds"]
@@ -107,6 +108,11 @@ def test_a_copy_that_is_terminated_does_not_disturb_another(bench, during_the_lo
     codes.append(bench("--workloads updates"))
     assert codes == [143, 0]
     assert "belong to another copy of bench" in capsys.readouterr().err
+
+
+def test_flags_of_other_workloads_get_a_warning(bench, capsys):
+    assert bench("--workloads dense") == 0
+    assert "--clients has no effect on dense; use --ranks and --parameters" in capsys.readouterr().err
 
 
 def test_ctrl_c_just_before_the_model_is_created_deletes_it(bench, monkeypatch):

@@ -8,7 +8,7 @@ import secrets
 import shlex
 import sys
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from paramserver.cli import blas, codes, flags
@@ -88,13 +88,14 @@ def run(values: flags.Values, problems: list[str]) -> int:
     blas.one_thread()
     from paramserver.lab.bench.prediction import predicted_per_s
 
-    rows = []
+    rows, workloads = [], values["workloads"] or WORKLOADS
+    _warn_of_unused_flags(workloads, values)
     with connected(values) as client:
         _require_right_to_delete(values)
         setup = _setup(values)
         _warn_of_other_models(client)
         with deferred_signals() as stop:
-            for workload in values["workloads"] or WORKLOADS:
+            for workload in workloads:
                 stop.check()
                 load = _load(workload, values)
                 rows.append(Row(load, _measure(client, values, load, stop), predicted_per_s(load, setup)))
@@ -116,6 +117,16 @@ def _load(workload: str, values: flags.Values) -> Load:
 
 
 # --- before the first model is created
+
+
+def _warn_of_unused_flags(workloads: Sequence[str], values: flags.Values) -> None:
+    of_dense, of_tables = ("ranks", "parameters"), ("clients", "keys")
+    if DENSE in workloads and len(workloads) > 1:
+        return
+    used, unused = (of_dense, of_tables) if DENSE in workloads else (of_tables, of_dense)
+    for key in unused:
+        if key in values.given:
+            note(f"warning: --{key} has no effect on {' or '.join(workloads)}; use --{used[0]} and --{used[1]}")
 
 
 def _require_right_to_delete(values: flags.Values) -> None:
