@@ -16,23 +16,24 @@ from typing import Any, TextIO
 
 
 class _Stream:
-    """A text stream that discards output after the reader has closed the pipe."""
+    """A text stream that discards output after a write has raised `tolerated`."""
 
-    def __init__(self, stream: TextIO) -> None:
+    def __init__(self, stream: TextIO, tolerated: type[OSError]) -> None:
         self._stream = stream
+        self._tolerated = tolerated
         self.unread = False
 
     def write(self, text: str) -> int:
         try:
             return self._stream.write(text)
-        except BrokenPipeError:
+        except self._tolerated:
             self._drop()
             return len(text)
 
     def flush(self) -> None:
         try:
             self._stream.flush()
-        except BrokenPipeError:
+        except self._tolerated:
             self._drop()
 
     def _drop(self) -> None:
@@ -45,8 +46,12 @@ class _Stream:
 
 @contextlib.contextmanager
 def outlasting_readers() -> Iterator[None]:
-    """Wrap standard output and standard error so that printing never raises BrokenPipeError."""
-    with contextlib.redirect_stdout(_Stream(sys.stdout)), contextlib.redirect_stderr(_Stream(sys.stderr)):
+    """Wrap standard output so that printing never raises BrokenPipeError.
+
+    Standard error also survives other failures, such as a closed terminal, because there is nowhere to report them.
+    """
+    stdout, stderr = _Stream(sys.stdout, BrokenPipeError), _Stream(sys.stderr, OSError)
+    with contextlib.redirect_stdout(stdout), contextlib.redirect_stderr(stderr):
         yield
 
 

@@ -209,6 +209,14 @@ def test_failed_write_to_stdout_is_reported(unbuffered: str) -> None:
     assert b"Exception ignored" not in result.stderr
 
 
+def test_a_closed_terminal_does_not_change_the_exit_code() -> None:
+    """The error message cannot be written, but the command still exits with the code of invalid usage."""
+    emulator, terminal = pty.openpty()
+    os.close(emulator)
+    with open(terminal, "wb") as closed:
+        assert subprocess.run([*PARAMSERVER, "status", "--tokn"], stderr=closed, check=False).returncode == 2
+
+
 @pytest.mark.parametrize("args", ["--help", "status --servers 127.0.0.1:1", "worker --servers 127.0.0.1:1 --timeout 1"])
 def test_commands_run_with_standard_streams_closed(args: str) -> None:
     """Commands return their usual exit codes. Files and sockets must not reuse the closed descriptor numbers."""

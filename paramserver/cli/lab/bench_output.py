@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import sys
 from collections.abc import Sequence
@@ -28,9 +27,8 @@ class Row(NamedTuple):
 
 
 def note(text: str, end: str = "\n") -> None:
-    """Print to standard error. A closed terminal must not keep the command from deleting its model."""
-    with contextlib.suppress(OSError):
-        print(text, end=end, file=sys.stderr, flush=True)
+    """Print to standard error at once."""
+    print(text, end=end, file=sys.stderr, flush=True)
 
 
 def described(load: Load) -> str:
