@@ -203,6 +203,16 @@ def test_another_spec_under_the_same_name_is_a_mismatch() -> None:
             model_of(client, ranks=2)
 
 
+def test_a_mismatch_in_the_learning_rate_alone_explains_how_to_keep_the_training() -> None:
+    with client_of(FakeCluster()) as client:
+        model_of(client)
+        with pytest.raises(errors.SpecMismatch, match=r"keep its training.*0\.5.*set_learning_rate\(0\.1\)"):
+            model_of(client, optimizer=paramserver.sgd(0.1))
+        with pytest.raises(errors.SpecMismatch) as raised:
+            model_of(client, optimizer=paramserver.sgd(0.1, weight_decay=0.01))
+        assert "set_learning_rate" not in str(raised.value)
+
+
 def test_omitted_block_size_defaults_to_the_existing_model() -> None:
     """Opening without `block_bytes` succeeds. A different explicit size or another rank count is still a mismatch."""
     cluster = FakeCluster()

@@ -28,6 +28,7 @@ from paramserver.model.history import Declared, Entry
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.model.versions import SEPARATOR, part_name
+from paramserver.numerics.optimizers.interface import decimal
 from paramserver.worker.checkpoint.change import adopted, suggested
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.concurrency.user_threads import run_in_thread
@@ -48,6 +49,17 @@ def _delete_command(name: str, servers: Iterable[str]) -> str:
     where = ["--servers", ",".join(servers)]
     words = [*where, "--", name] if name.startswith("-") else [name, *where]
     return shlex.join(["paramserver", "model", "delete", *words])
+
+
+def _change_of_rate(found: ModelSpec, asked: ModelSpec) -> str:
+    """Explain how to change the learning rate, if the specs differ in nothing else. Otherwise, return ""."""
+    old, new = found.optimizer.learning_rate, asked.optimizer.learning_rate
+    changed = found.optimizer.of(found.optimizer.numbers() | {"learning_rate": new})
+    if replace(found, optimizer=changed) != asked:
+        return ""
+    steps = f"open it with the rate {decimal(old)} and call set_learning_rate({decimal(new)})"
+    tables = ", which also scales the rates of its tables" if found.tables else ""
+    return f"to change the rate and keep its training, {steps}{tables}"
 
 
 class ModelCreator:
@@ -166,6 +178,8 @@ class ModelCreator:
                 hint = f"{mismatch.hint}; {start_over(asked.name, self._servers)}"
                 if change := suggested(found.spec, asked):
                     hint = f"to change it and keep its training, pass change=paramserver.{change}; or {mismatch.hint}"
+                elif advice := _change_of_rate(found.spec, asked):
+                    hint = f"{advice}; or {mismatch.hint}"
                 if not found.open:
                     hint = f"{holder}; open the model with its own spec, or choose another name"
                 raise SpecMismatch(mismatch.cause, hint, found=found.spec, asked=asked) from None
