@@ -265,11 +265,22 @@ def test_full_disk_rejects_pushes_until_space_returns(lone_server: Cluster) -> N
         assert detail(error).retry_after_ms > 0
         assert cluster.servers[full].running
         faults.disk(full=False)
+
+        def accepted():
+            """The disk can count as full again until the server has measured its volume, so retry as a client does."""
+            try:
+                step(fred, model, claim, group, 0)
+            except grpc.RpcError as rejected:
+                if detail(rejected).reason != "DISK_FULL":
+                    raise
+                return False
+            return True
+
+        cluster.wait_for(accepted, "the push to be accepted")
         cluster.wait_for(
             lambda: (seen := status_of(cluster, full)) is not None and not seen.disk_full,
             "the disk to have space again",
         )
-        step(fred, model, claim, group, 0)
     until_more_steps(cluster)
 
 
