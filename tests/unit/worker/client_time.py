@@ -14,6 +14,7 @@ import pytest
 
 from paramserver.worker.api.client import client
 from paramserver.worker.concurrency import event_loop, futures
+from paramserver.worker.concurrency.calls import Calls
 from paramserver.worker.transport.retry import Budget
 from tests.unit.skipping import Clock, skip_waits
 from tests.unit.worker import helpers
@@ -51,6 +52,7 @@ def skip_client_waits(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
     monkeypatch.setattr(event_loop, "_Loop", Loop)
     monkeypatch.setattr(Budget.__init__, "__defaults__", (clock,))
+    monkeypatch.setattr(Calls.__init__, "__defaults__", (None, clock))
     monkeypatch.setattr(futures, "outcome", outcome)
     monkeypatch.setattr(client, "outcome", outcome)
     monkeypatch.setattr(helpers, "time", SimpleNamespace(sleep=lambda for_s: loops[-1].wait(threading.Event(), for_s)))

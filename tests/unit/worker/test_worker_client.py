@@ -524,3 +524,14 @@ def test_default_timeout_can_be_changed_after_connecting() -> None:
             client.models()
         with pytest.raises(errors.InvalidArgument):
             client.timeout = -1
+
+
+def test_a_long_timeout_passes_on_the_virtual_clock(client_time) -> None:
+    """On real time, `result` could time out before the call does, which the other tests of timeouts must not see."""
+    cluster = FakeCluster()
+    with client_of(cluster) as client:
+        model = model_of(client)
+        cluster.hold, began_s = True, client_time.now_s
+        future = model.push_pull(gradients(0), timeout=2)
+        assert isinstance(future.exception(), errors.DeadlineExceeded)
+        assert client_time.now_s - began_s == pytest.approx(2)
