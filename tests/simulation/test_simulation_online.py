@@ -13,7 +13,7 @@ import pytest
 
 from paramserver.admin import backup
 from paramserver.lab.simulation import campaign
-from paramserver.lab.simulation.online import counter, readers
+from paramserver.lab.simulation.online import counter, operators, readers
 from paramserver.lab.simulation.online.events import COPIES_MAX, Event, Kind, Level, Reader, Story, draw_story
 from paramserver.lab.simulation.online.run import run_online_case
 from paramserver.lab.simulation.online.shrinking import shrink_online_story
@@ -50,6 +50,7 @@ REVERTED_FIXES = (
     "successor_goes_unnoticed",
     # Backups and changes
     "change_multiplies_other_rates",
+    "one_model_blocks_restore",
     "overflowed_backup_is_rejected",
 )
 
@@ -113,6 +114,17 @@ def test_a_rate_that_is_not_applied_fails_the_story(monkeypatch):
 def test_a_copy_that_cannot_be_restored_fails_the_story(monkeypatch, kind, owner, name):
     monkeypatch.setattr(owner, name, raising(CheckpointError("a row is not finite")))
     assert "a copy cannot be restored: a row is not finite" in run_online_case(CASE, story(kind)).failure
+
+
+def test_a_corrupt_file_that_the_restore_does_not_report_fails_the_story(monkeypatch):
+    monkeypatch.setattr(operators, "CORRUPT_SHARE", 1)
+    told = story(Kind.OVERFLOW_TENSOR, Kind.BACK_UP, pause_s=1)
+    report = run_online_case(CASE, told)
+    report.raise_if_failed()
+    assert report.counts["restores with a corrupt file"] == 1
+    restore = backup.restore
+    monkeypatch.setattr(backup, "restore", lambda *args, **options: replace(restore(*args, **options), failed={}))
+    assert "and the restore reports []" in run_online_case(CASE, told).failure
 
 
 @pytest.mark.parametrize(

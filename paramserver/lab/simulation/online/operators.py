@@ -19,6 +19,7 @@ from paramserver.admin import backup, backup_checks, backup_folder
 from paramserver.admin.backup_folder import BackupError
 from paramserver.admin.requests import AdminError
 from paramserver.consensus.simulation.errors import Violated
+from paramserver.consensus.simulation.schedule import stream
 from paramserver.lab.simulation.online import counter
 from paramserver.lab.simulation.online.counter import NAME, ROWS_TO_DELETE, ROWS_TO_WRITE, SUMS
 from paramserver.lab.simulation.online.job import MUTED_S, Job
@@ -35,6 +36,8 @@ FACTORS = (0.0625, 0.25, 4.0)
 RANKS_MAX = 4
 KILL_SHARE = 0.4
 """How often a command that needs an idle model kills the workers, one of them in the middle of a push."""
+CORRUPT_SHARE = 0.3
+"""How often the first restore of a backup meets a corrupt file."""
 DIVERGED, HUGE_RATE = "diverged", 3e38
 """The name and the learning rate of a second model, whose weights are infinite after two steps."""
 
@@ -114,18 +117,41 @@ class Operators:
         try:
             with self._stage.client("operator") as client:
                 if copy.path.is_dir():
-                    self._restore_backup(client, copy.path)
+                    self._restore_backup(client, copy)
                 else:
                     client.load(copy.path, timeout=COMMAND_TIMEOUT_S)
         except FAILURES as error:
             raise Violated(f"a copy cannot be restored: {error}") from None
         self._stage.reach("copies restored")
 
-    def _restore_backup(self, client: SimulatedClient, path: Path) -> None:
-        manifest, report = backup_folder.read(path), TracedProgress(self._stage.world)
-        done = backup.restore(client, self._admin(client), path, manifest, timeout_s=COMMAND_TIMEOUT_S, report=report)
-        if done.failed:
-            raise next(iter(done.failed.values()))
+    def _restore_backup(self, client: SimulatedClient, copy: Copy) -> None:
+        source = stream(copy.salt, "corruption")
+        if source.random() < CORRUPT_SHARE:
+            self._restore_around_corrupt_file(client, copy.path, source)
+        if failed := self._run_restore(client, copy.path).failed:
+            raise next(iter(failed.values()))
+
+    def _restore_around_corrupt_file(self, client: SimulatedClient, folder: Path, source: random.Random) -> None:
+        """Restore while one model's file is cut short, and then repair the file. Only that model may be missing."""
+        models = backup_folder.read(folder).models
+        corrupt = source.choice(models)
+        path = folder / corrupt.stored.file
+        intact = path.read_bytes()
+        self._stage.tell(f"the file of the model {corrupt.name} is cut short during the first restore")
+        path.write_bytes(intact[: int(source.random() * len(intact))])
+        reported = set(self._run_restore(client, folder).failed)
+        path.write_bytes(intact)
+        missing = {one.name for one in models} - {one.name for one in client.models()}
+        if not missing == reported == {corrupt.name}:
+            raise Violated(
+                f"a corrupt file: that of {corrupt.name} leaves {sorted(missing)} missing, "
+                f"and the restore reports {sorted(reported)}"
+            )
+        self._stage.reach("restores with a corrupt file")
+
+    def _run_restore(self, client: SimulatedClient, folder: Path) -> backup.Restored:
+        manifest, report = backup_folder.read(folder), TracedProgress(self._stage.world)
+        return backup.restore(client, self._admin(client), folder, manifest, timeout_s=COMMAND_TIMEOUT_S, report=report)
 
     # --- copies
 

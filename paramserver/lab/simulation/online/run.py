@@ -48,6 +48,7 @@ ONLINE_STATES = (
     *("log tails lost", "disks wiped", "snapshots sent", "drains accepted", "rows edited", "rates set"),
     *("checkpoints saved", "backups verified", "copies restored", "tables grown", "models divided", "changes applied"),
     *("jobs resized", "tensors overflowed", "models opened without a majority", "reads beside a replica that lags"),
+    "restores with a corrupt file",
 )
 """The counters that a sweep must reach."""
 
