@@ -92,9 +92,11 @@ class Operators:
             if kill:
                 sleep(MUTED_S)
             with self._job.stopped(kill=kill):
+                self._stage.replacements += 1
                 try:
                     work(client)
                 finally:
+                    self._stage.replacements -= 1
                     self._stage.replaced_s = self._stage.now_s
 
         self._start(f"{'kills' if kill else 'stops'} the job and {what}", state, while_stopped)

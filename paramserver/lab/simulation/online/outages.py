@@ -27,6 +27,8 @@ def open_without_majority(stage: Stage, servers: Servers, source: random.Random)
         return
     # A handle waits for an election if its only replica has had no leader since a restart.
     has_had_leaders = all(handle.has_had_leader for handle in survivor.handles.values())
+    # The groups drop a replaced model before its successor opens (T13), so the survivor may know neither.
+    may_be_switching = stage.replacements > 0 or stage.replaced_s > began_s - SPREADING_S
 
     def run() -> None:
         try:
@@ -35,9 +37,12 @@ def open_without_majority(stage: Stage, servers: Servers, source: random.Random)
                 read(stage, model, client.name, Level.ANY, dense=False, timeout_s=OPENING_S)
             stage.reach("models opened without a majority")
         except (DeadlineExceeded, Unavailable) as error:
-            if has_had_leaders and servers.was_sound(survivor, began_s):
+            if not has_had_leaders or not servers.was_sound(survivor, began_s):
+                stage.waive("opening without a majority, because the last server was impaired")
+            elif may_be_switching:
+                stage.waive("opening without a majority, because the model was being replaced")
+            else:
                 raise Violated(f"a new reader fails: server {survivor.node} has every group, but {error}") from None
-            stage.waive("opening without a majority, because the last server was impaired")
 
     stage.tell("a new reader starts")
     stage.begin("a new reader", run)

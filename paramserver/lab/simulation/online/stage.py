@@ -53,6 +53,8 @@ class Stage:
         """When the last event began or ended. Readers look more often after that."""
         self.replaced_s = 0.0
         """When a command that replaces the model last ended. A reader then needs a few round trips to follow it."""
+        self.replacements = 0
+        """How many such commands are running."""
         self._programs: list[Program] = []
         self._clients: list[SimulatedClient] = []
 
