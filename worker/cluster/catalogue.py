@@ -288,7 +288,8 @@ class Catalogue:
     async def outlast_change(self, model: Description) -> None:
         """Wait until no change of the model is in progress, and raise if one has replaced it (T9 whole-changes).
 
-        Call this after a write, because a change in progress may have copied the model without that write.
+        Call this after a write, because a change in progress may have copied the model without that write. A call
+        before the write keeps readers from seeing a write that such a change would discard.
         """
         while (await self.describe_again(model)).replacing:  # noqa: ASYNC110 (servers announce no loads)
             await asyncio.sleep(CHANGE_POLL_S)

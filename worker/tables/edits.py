@@ -68,6 +68,8 @@ class RowEditor:
             found.append(stored)
             await self._edit(model, part, table=position, page=share.encode(), edit_id=edit_id, after=after)
 
+        # Readers would see an edit that a change in progress then discards (T13 readers-follow).
+        await self.catalogue.outlast_change(model)
         await all_of(map(send, range(model.parts)))
         note_transfer(edit_id)
         await self.catalogue.outlast_change(model)
