@@ -116,6 +116,20 @@ def test_a_copy_that_cannot_be_restored_fails_the_story(monkeypatch, kind, owner
     assert "a copy cannot be restored: a row is not finite" in run_online_case(CASE, story(kind)).failure
 
 
+def test_a_backup_that_reports_a_missing_model_is_not_restored(monkeypatch):
+    create = backup.create
+
+    def omitting(client, admin, to, **options):
+        create(client, admin, to, **options)
+        to.failed = (counter.NAME,)
+
+    monkeypatch.setattr(backup, "create", omitting)
+    report = run_online_case(CASE, story(Kind.BACK_UP))
+    report.raise_if_failed()
+    assert any("fails: the backup lacks clicks" in line for line in report.plan)
+    assert "copies restored" not in report.counts
+
+
 def test_a_corrupt_file_that_the_restore_does_not_report_fails_the_story(monkeypatch):
     monkeypatch.setattr(operators, "CORRUPT_SHARE", 1)
     told = story(Kind.OVERFLOW_TENSOR, Kind.BACK_UP, pause_s=1)

@@ -173,6 +173,8 @@ class Operators:
             report = TracedProgress(self._stage.world)
             with backup_folder.open_new(copy.path) as to:
                 backup.create(client, self._admin(client), to, timeout_s=COMMAND_TIMEOUT_S, report=report)
+            if to.failed:  # `backup create` then fails too.
+                raise BackupError(f"the backup lacks {', '.join(to.failed)}")
             try:
                 backup_checks.check(copy.path, backup_folder.read(copy.path), lambda _done, _total: None)
             except BackupError as error:
