@@ -13,7 +13,7 @@ import pytest
 
 from paramserver.admin import backup
 from paramserver.lab.simulation import campaign
-from paramserver.lab.simulation.online import counter, operators, readers
+from paramserver.lab.simulation.online import counter, operators, outages, readers
 from paramserver.lab.simulation.online.events import COPIES_MAX, Event, Kind, Level, Reader, Story, draw_story
 from paramserver.lab.simulation.online.run import run_online_case
 from paramserver.lab.simulation.online.shrinking import shrink_online_story
@@ -148,6 +148,16 @@ def test_a_reader_that_gets_no_rows_from_a_healthy_server_fails_the_story(monkey
     monkeypatch.setattr(readers, "read", raising(error))
     told = story(Kind.PAUSE_DATA, pause_s=3, readers=(Reader((Level.STALE,)),))
     assert run_online_case(CASE, told).failure.startswith(f"Violated: {check}")
+
+
+def test_a_new_reader_without_a_majority_may_fail_only_while_the_model_is_replaced(monkeypatch):
+    monkeypatch.setattr(outages, "read", raising(DeadlineExceeded("silent")))
+    monkeypatch.setattr(operators, "KILL_SHARE", 0)
+    during = run_online_case(CASE, story(Kind.DIVIDE, Kind.LOSE_MAJORITY))
+    during.raise_if_failed()
+    (totals := campaign.Totals()).add(during, kind=campaign.ONLINE)
+    assert totals.as_json(1)["waived"] == {"opening without a majority, because the model was being replaced": 1}
+    assert "a new reader fails" in run_online_case(CASE, story(Kind.DIVIDE, Kind.LOSE_MAJORITY, pause_s=3)).failure
 
 
 def test_an_unconfirmed_read_without_an_age_fails_the_story(monkeypatch):

@@ -30,7 +30,8 @@ from paramserver.lab.simulation.unattended.programs import Program, sleep
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.errors import ParameterServerError, ProtocolError
 
-COMMAND_TIMEOUT_S = 6.0
+COMMAND_TIMEOUT_S = 10.0
+"""A save needs 6 s to notice that a step has stalled halfway, and then still has to read the model."""
 FAILURES = (ParameterServerError, AdminError, BackupError)
 FACTORS = (0.0625, 0.25, 4.0)
 RANKS_MAX = 4
