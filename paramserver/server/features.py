@@ -66,6 +66,8 @@ shifted table, the first range is not stored in the first shard.
 """
 NAMED_TABLES = "named tables"
 """Tables with members, the command `EditRows`, and loads that change a model's spec."""
+FENCED_EDITS = "fenced edits"
+"""The command `FenceEdits`. Until all nodes have this, a change does not send it."""
 HISTORY = "recorded changes"
 """The history of a model's changes, and the optimizer state of layers and tables that a change added or reset."""
 TABLE_UNDO = "undo records"
@@ -100,6 +102,7 @@ ASYNCHRONOUS = ("asp", "ssp")
 COMMAND_FEATURES = (
     *(PUBLISHED, RESTORED, CUT, PARTS, DISCARD, UNFINISHED, LOCKS, STRIPES, MANY_RANKS, SHIFTED_TABLES),
     NAMED_TABLES,
+    FENCED_EDITS,
     HISTORY,
     TABLE_UNDO,
     OVERFLOWED,

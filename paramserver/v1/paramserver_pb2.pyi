@@ -2815,15 +2815,19 @@ global___LoadRowsResponse = LoadRowsResponse
 
 @typing.final
 class EditRowsRequest(google.protobuf.message.Message):
-    """An edit without a page changes nothing. `edits` is the number of edits that the group has applied to the model."""
+    """An edit without a page changes nothing. `edits` is the number of edits that the group has applied to the model.
+    With `fence`, such a request logs FenceEdits for the edit's model, provided that every node supports that command.
+    """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     CLUSTER_FIELD_NUMBER: builtins.int
     GROUP_FIELD_NUMBER: builtins.int
     EDIT_FIELD_NUMBER: builtins.int
+    FENCE_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     group: builtins.int
+    fence: builtins.bool
     @property
     def edit(self) -> global___EditRows: ...
     def __init__(
@@ -2832,9 +2836,10 @@ class EditRowsRequest(google.protobuf.message.Message):
         cluster: builtins.bytes = ...,
         group: builtins.int = ...,
         edit: global___EditRows | None = ...,
+        fence: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["edit", b"edit"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "edit", b"edit", "group", b"group"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "edit", b"edit", "fence", b"fence", "group", b"group"]) -> None: ...
 
 global___EditRowsRequest = EditRowsRequest
 
@@ -2891,15 +2896,18 @@ class FindRowsResponse(google.protobuf.message.Message):
 
     EDITS_FIELD_NUMBER: builtins.int
     STORED_FIELD_NUMBER: builtins.int
+    FENCES_FIELD_NUMBER: builtins.int
     edits: builtins.int
     stored: builtins.bytes
+    fences: builtins.int
     def __init__(
         self,
         *,
         edits: builtins.int = ...,
         stored: builtins.bytes = ...,
+        fences: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["edits", b"edits", "stored", b"stored"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["edits", b"edits", "fences", b"fences", "stored", b"stored"]) -> None: ...
 
 global___FindRowsResponse = FindRowsResponse
 
@@ -5943,15 +5951,19 @@ global___CreateShard = CreateShard
 
 @typing.final
 class Edits(google.protobuf.message.Message):
-    """Only in snapshots: the number of applied EditRows, the version at the last one, and the IDs of the latest ones."""
+    """Only in snapshots: the number of applied EditRows, the version at the last one, and the IDs of the latest ones.
+    `fences` is the number of applied FenceEdits.
+    """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     COUNT_FIELD_NUMBER: builtins.int
     VERSION_FIELD_NUMBER: builtins.int
     RECENT_FIELD_NUMBER: builtins.int
+    FENCES_FIELD_NUMBER: builtins.int
     count: builtins.int
     version: builtins.int
+    fences: builtins.int
     @property
     def recent(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]: ...
     def __init__(
@@ -5960,14 +5972,17 @@ class Edits(google.protobuf.message.Message):
         count: builtins.int = ...,
         version: builtins.int = ...,
         recent: collections.abc.Iterable[builtins.bytes] | None = ...,
+        fences: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["count", b"count", "recent", b"recent", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["count", b"count", "fences", b"fences", "recent", b"recent", "version", b"version"]) -> None: ...
 
 global___Edits = Edits
 
 @typing.final
 class EditRows(google.protobuf.message.Message):
-    """Writes the page's rows and deletes its evicted keys. `after` is a count of edits from before the first attempt."""
+    """Writes the page's rows and deletes its evicted keys. `after` is a count of edits from before the first attempt.
+    If `fences` is set, from a FindRowsResponse, the edit is rejected once the group has applied another FenceEdits.
+    """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -5977,12 +5992,14 @@ class EditRows(google.protobuf.message.Message):
     PAGE_FIELD_NUMBER: builtins.int
     EDIT_ID_FIELD_NUMBER: builtins.int
     AFTER_FIELD_NUMBER: builtins.int
+    FENCES_FIELD_NUMBER: builtins.int
     model: builtins.int
     generation: builtins.int
     table: builtins.int
     page: builtins.bytes
     edit_id: builtins.bytes
     after: builtins.int
+    fences: builtins.int
     def __init__(
         self,
         *,
@@ -5992,10 +6009,33 @@ class EditRows(google.protobuf.message.Message):
         page: builtins.bytes = ...,
         edit_id: builtins.bytes = ...,
         after: builtins.int = ...,
+        fences: builtins.int | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["after", b"after", "edit_id", b"edit_id", "generation", b"generation", "model", b"model", "page", b"page", "table", b"table"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_fences", b"_fences", "fences", b"fences"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_fences", b"_fences", "after", b"after", "edit_id", b"edit_id", "fences", b"fences", "generation", b"generation", "model", b"model", "page", b"page", "table", b"table"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_fences", b"_fences"]) -> typing.Literal["fences"] | None: ...
 
 global___EditRows = EditRows
+
+@typing.final
+class FenceEdits(google.protobuf.message.Message):
+    """Rejects the edits that are under way, because a copy is about to replace the model."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    GENERATION_FIELD_NUMBER: builtins.int
+    model: builtins.int
+    generation: builtins.int
+    def __init__(
+        self,
+        *,
+        model: builtins.int = ...,
+        generation: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["generation", b"generation", "model", b"model"]) -> None: ...
+
+global___FenceEdits = FenceEdits
 
 @typing.final
 class ReviseTables(google.protobuf.message.Message):
@@ -6188,6 +6228,7 @@ class ShardCommand(google.protobuf.message.Message):
     LOAD_ROWS_FIELD_NUMBER: builtins.int
     REVISE_TABLES_FIELD_NUMBER: builtins.int
     EDIT_ROWS_FIELD_NUMBER: builtins.int
+    FENCE_EDITS_FIELD_NUMBER: builtins.int
     @property
     def create(self) -> global___CreateShard: ...
     @property
@@ -6218,6 +6259,8 @@ class ShardCommand(google.protobuf.message.Message):
     def revise_tables(self) -> global___ReviseTables: ...
     @property
     def edit_rows(self) -> global___EditRows: ...
+    @property
+    def fence_edits(self) -> global___FenceEdits: ...
     def __init__(
         self,
         *,
@@ -6236,10 +6279,11 @@ class ShardCommand(google.protobuf.message.Message):
         load_rows: global___LoadRows | None = ...,
         revise_tables: global___ReviseTables | None = ...,
         edit_rows: global___EditRows | None = ...,
+        fence_edits: global___FenceEdits | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "apply_staged", b"apply_staged", "create", b"create", "delete", b"delete", "edit_rows", b"edit_rows", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "revise_tables", b"revise_tables", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "apply_staged", b"apply_staged", "create", b"create", "delete", b"delete", "edit_rows", b"edit_rows", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "revise_tables", b"revise_tables", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["create", "open", "set_view", "hold", "set_rate", "pin", "unpin", "delete", "load", "add_gathered", "put_state", "apply_staged", "load_rows", "revise_tables", "edit_rows"] | None: ...
+    def HasField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "apply_staged", b"apply_staged", "create", b"create", "delete", b"delete", "edit_rows", b"edit_rows", "fence_edits", b"fence_edits", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "revise_tables", b"revise_tables", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "apply_staged", b"apply_staged", "create", b"create", "delete", b"delete", "edit_rows", b"edit_rows", "fence_edits", b"fence_edits", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "revise_tables", b"revise_tables", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["create", "open", "set_view", "hold", "set_rate", "pin", "unpin", "delete", "load", "add_gathered", "put_state", "apply_staged", "load_rows", "revise_tables", "edit_rows", "fence_edits"] | None: ...
 
 global___ShardCommand = ShardCommand
 

@@ -9,9 +9,7 @@ from paramserver.worker.tables.edits import RowEditor
 
 NAME = "edit_ignores_loading_copy"
 HAZARD = "15: a deleted row returns after a change (T13)"
-CAUGHT_BY = [
-    "tests/simulation/api/test_api_following.py::test_a_reader_does_not_see_a_deletion_that_a_division_discards"
-]
+CAUGHT_BY = ["tests/simulation/api/test_api_edits_during_changes.py::test_a_deletion_waits_for_the_end_of_a_division"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -247,6 +247,7 @@ async def _replace(
     async def open_(model: Description, epoch: int) -> Description:
         if added_rows is not None:
             await added_rows.load(model, epoch)
+        await editor.fence(found)
         edits, now = await editor.counts(found), await catalogue.describe_again(found)
         if (edits, now.spec, now.rates) != (stopped.edits, found.spec, found.rates):
             cause = "the learning rate, rows or limits were edited during the change; nothing was changed"

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import secrets
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -27,6 +28,18 @@ KEYS_MAX = PAGE_BYTES // 8
 """The most keys that one request finds or deletes."""
 
 
+class _FencedOff(Exception):
+    """A part has rejected an edit, because a change fenced it after the edit was prepared."""
+
+
+class _Found(NamedTuple):
+    """A part's numbers of edits and fences, and whether each key has a row. Older servers report only the edits."""
+
+    edits: int
+    fences: int = 0
+    stored: npt.NDArray[np.bool_] | None = None
+
+
 @dataclass(frozen=True)
 class RowEditor:
     network: Network
@@ -37,7 +50,11 @@ class RowEditor:
 
     async def counts(self, model: Description) -> list[int]:
         """Return the number of edits that each part has applied. It is 0 if older servers cannot tell this client."""
-        return [(await self._find(model, part))[0] for part in range(model.parts)]
+        return [(await self._find(model, part)).edits for part in range(model.parts)]
+
+    async def fence(self, model: Description) -> None:
+        """Make each part reject the edits that are under way. This does nothing until all servers support it."""
+        await all_of(self._fence(model, part) for part in range(model.parts))
 
     async def contains(self, model: Description, position: int, hashes: Hashes) -> npt.NDArray[np.bool_]:
         """Return whether each of these ascending hashes has a row in the table at `position`."""
@@ -45,7 +62,8 @@ class RowEditor:
         for part in sorted(range(model.parts), key=lambda part: table.part(part, model.parts).start):
             own = hashes[cut(table, hashes, table.part(part, model.parts))]
             for start in range(0, len(own), KEYS_MAX):
-                if (stored := (await self._find(model, part, position, own[start : start + KEYS_MAX]))[1]) is None:
+                stored = (await self._find(model, part, position, own[start : start + KEYS_MAX])).stored
+                if stored is None:
                     cause = "a server runs an older version, which cannot report whether a key has a row"
                     raise older_server(cause, "upgrade all servers, or use scan()")
                 found.append(stored)
@@ -59,31 +77,45 @@ class RowEditor:
 
         Return how many of those keys had a row just before, or None if a server is too old to report that.
         """
-        table, found = model.spec.tables[position], list[Any]()
-        edit_id = self.new_id(16)
+        table, edit_id = model.spec.tables[position], self.new_id(16)
+        shares = [page.within(table, table.part(part, model.parts)) for part in range(model.parts)]
+        before: dict[int, _Found] = {}
+        unapplied: dict[int, int] = {}  # The number of fences of each part that still lacks the edit.
+
+        async def prepare(part: int) -> None:
+            found = await self._find(model, part, position, shares[part].evicted)
+            before.setdefault(part, found)
+            unapplied[part] = found.fences
 
         async def send(part: int) -> None:
-            share = page.within(table, table.part(part, model.parts))
-            after, stored = await self._find(model, part, position, share.evicted)
-            found.append(stored)
-            await self._edit(model, part, table=position, page=share.encode(), edit_id=edit_id, after=after)
+            fields = {"table": position, "page": shares[part].encode(), "edit_id": edit_id}
+            with contextlib.suppress(_FencedOff):
+                await self._edit(model, part, **fields, after=before[part].edits, fences=unapplied[part])
+                del unapplied[part]
 
-        # Readers would see an edit that a change in progress then discards (T13 readers-follow).
-        await self.catalogue.outlast_change(model)
-        await all_of(map(send, range(model.parts)))
+        # Readers would see an edit that a change then discards (T13 readers-follow). A change that begins after the
+        # check below fences the parts, so they reject the edit unless it arrives early enough to make the change fail.
+        parts = list(range(model.parts))
+        while parts:
+            await all_of(map(prepare, parts))
+            await self.catalogue.outlast_change(model)
+            await all_of(map(send, parts))
+            parts = sorted(unapplied)
         note_transfer(edit_id)
         await self.catalogue.outlast_change(model)
-        return None if any(one is None for one in found) else sum(int(one.sum()) for one in found)
+        stored = [one.stored for one in before.values() if one.stored is not None]
+        return sum(int(one.sum()) for one in stored) if len(stored) == model.parts else None
 
-    async def _find(
-        self, model: Description, part: int, position: int = 0, hashes: Hashes | None = None
-    ) -> tuple[int, npt.NDArray[np.bool_] | None]:
-        """Return a part's number of edits, and whether each hash has a row. Older servers report only the number."""
+    async def _find(self, model: Description, part: int, position: int = 0, hashes: Hashes | None = None) -> _Found:
         request = pb.FindRowsRequest(model=model.model, generation=model.generation, table=position)
         request.hashes = b"" if hashes is None else hashes.tobytes()
         if (found := await self._call(model, part, Method.FIND_ROWS, request)) is None:
-            return await self._edit(model, part), None
-        return found.edits, np.frombuffer(found.stored, bool)
+            return _Found(await self._edit(model, part))
+        return _Found(found.edits, found.fences, np.frombuffer(found.stored, bool))
+
+    async def _fence(self, model: Description, part: int) -> None:
+        request = pb.EditRowsRequest(edit=pb.EditRows(model=model.model, generation=model.generation), fence=True)
+        await self._call(model, part, Method.EDIT_ROWS, request)
 
     async def _edit(self, model: Description, part: int, **fields: Any) -> int:
         request = pb.EditRowsRequest(edit=pb.EditRows(model=model.model, generation=model.generation, **fields))
@@ -103,5 +135,7 @@ class RowEditor:
         except Refusal as refusal:
             if refusal.code == "UNIMPLEMENTED" or (optional and refusal.reason is Reason.FORBIDDEN):
                 return None
+            if refusal.reason is Reason.STALE_LEASE:
+                raise _FencedOff from None
             await self.catalogue.check_exists(model)
             raise to_error(refusal) from None

@@ -17,6 +17,7 @@ from paramserver.server.features import (
     BUNDLES,
     CHOSEN_GROUPS,
     CLOSED_CLUSTERS,
+    FENCED_EDITS,
     GROUPS,
     LOCKS,
     NAMED_TABLES,
@@ -107,6 +108,7 @@ class NodeFeatures:
             names.add(CLOSED_CLUSTERS)
         names |= {REVISED_TABLES for shard in shards if shard.info.create.revised}
         names |= {NAMED_TABLES for shard in shards if shard.info.create.edits}
+        names |= {FENCED_EDITS for shard in shards if isinstance(shard, TableShard) and shard.edits.fences}
         names |= {TABLE_UNDO for shard in shards if isinstance(shard, TableShard) and shard.undo_in_snapshot}
         parts = {shard.info.create.parts for shard in shards}
         parts |= {len(model.shards) for model in catalogue.models.values() if model.spec.tables}

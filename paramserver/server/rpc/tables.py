@@ -25,7 +25,7 @@ from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.interface import GroupId
 from paramserver.model.spec import TABLES_MAX
 from paramserver.numerics.tables.keys import HASH, Hashes, check_hashes
-from paramserver.server.features import NAMED_TABLES, require
+from paramserver.server.features import FENCED_EDITS, NAMED_TABLES, require
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.freshness import Confirmation
 from paramserver.server.rpc.futures import result_of
@@ -33,7 +33,7 @@ from paramserver.server.rpc.pull import PullRequirement, PullService, checked
 from paramserver.server.rpc.rank_values import commit
 from paramserver.server.rpc.read_budget import WritingRoom
 from paramserver.server.shard.leader.leader import ShardLeader
-from paramserver.server.shard.machine.commands import EditRows, LoadRows
+from paramserver.server.shard.machine.commands import EditRows, FenceEdits, LoadRows
 from paramserver.server.shard.machine.tables.shard import TableShard
 from paramserver.server.shard.machine.tables.store.row_store import StepGone, ViewLost
 from paramserver.v1 import paramserver_pb2 as pb
@@ -268,7 +268,7 @@ async def edit_rows(
     request: pb.EditRowsRequest,
     _: Context,
 ) -> pb.EditRowsResponse:
-    """Commit an edit if it has a page, and return the number of edits so far. The call is safe to repeat."""
+    """Commit an edit if it has a page, or else a requested fence. Return the number of edits. It is safe to repeat."""
     command = read(EditRows, request.edit)
     leader = leader_for(request.cluster, request.group, command.model)
     leader.serving(command.model, command.generation)
@@ -279,6 +279,8 @@ async def edit_rows(
         if leader.paused:  # Otherwise, the edit could precede the pin in one group and follow it in another.
             raise Refusal(Reason.BUSY, "the group is paused for the start of a backup", retry_after_ms=20)
         await commit(leader, command)
+    elif request.fence and not lacking(FENCED_EDITS):
+        await commit(leader, FenceEdits(model=command.model, generation=command.generation))
     elif not await result_of(leader.confirm):
         raise leader.not_leader()
     shard = leader.serving(command.model, command.generation).shard
@@ -298,7 +300,7 @@ async def find_rows(
     shard = leader.serving(request.model, request.generation).shard
     if not isinstance(shard, TableShard) or request.table >= len(shard.stores):
         raise invalid("table", "the position of one of the model's tables", request.table)
-    response = pb.FindRowsResponse(edits=shard.edits.count)
+    response = pb.FindRowsResponse(edits=shard.edits.count, fences=shard.edits.fences)
     if request.hashes:
         work = partial(shard.stores[request.table].contains, np.frombuffer(request.hashes, HASH).copy())
         response.stored = np.asarray(await result_of(partial(leader.run, LOOKUP_THREAD, work))).tobytes()

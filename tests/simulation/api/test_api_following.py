@@ -11,7 +11,6 @@ import pytest
 import paramserver
 from paramserver import Change
 from paramserver.errors import FailedPrecondition, NotFound
-from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 from paramserver.numerics.tables.spec import Member
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.shard.machine.commands import DeleteShard
@@ -63,28 +62,6 @@ def test_a_linearizable_read_sees_pushes_after_a_change_although_the_old_model_i
     monkeypatch.setattr(ShardReconciler, "_run", deleting_late)
     day(client, name, Change(fresh=["top"]))
     assert reader.tables["user"].lookup([1], consistency=paramserver.LINEARIZABLE)[0, 0] == row_of(client.model(name))
-
-
-def test_a_reader_does_not_see_a_deletion_that_a_division_discards(cluster, client, monkeypatch):
-    """The deletion begins after the division has checked for edits, and before it switches to its copy."""
-    day(client, name := next(NAMES))
-    reader, editor, switching, open_ = client.model(name), client.model(name), [], Catalogue.open
-
-    async def opening_late(*arguments):
-        switching.append(True)
-        await asyncio.sleep(2)
-        return await open_(*arguments)
-
-    monkeypatch.setattr(Catalogue, "open", opening_late)
-    dividing = cluster.start_thread(client.divide, name)
-    assert wait_until(lambda: switching, 60)
-    deleting = cluster.start_thread(editor.tables["user"].delete, [1])
-    sleep(1)
-    before = reader.tables["user"].lookup([1], consistency=paramserver.LINEARIZABLE)[0, 0]
-    dividing.result()
-    with pytest.raises(FailedPrecondition, match="its tables were divided"):
-        deleting.result()
-    assert before == row_of(reader) == AFTER_ONE_STEP
 
 
 def test_a_reader_follows_even_if_that_takes_longer_than_its_timeout(client, monkeypatch):

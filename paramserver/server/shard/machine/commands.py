@@ -166,13 +166,16 @@ class Edits:
     count: int = 0
     version: int = 0
     recent: tuple[bytes, ...] = ()
+    fences: int = 0
+    """The number of `FenceEdits` that the shard has applied."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class EditRows:
     """Writes the rows of an encoded page, and deletes its evicted keys (T8 edits-once).
 
-    `after` is the shard's number of edits at some time before the client first sent the command.
+    `after` is the shard's number of edits at some time before the client first sent the command. `fences` is its
+    number of fences before the client last checked that no change is in progress. Clients before 0.12.0 omit it.
     """
 
     model: int
@@ -181,6 +184,15 @@ class EditRows:
     page: bytes
     edit_id: bytes
     after: int
+    fences: int | None = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class FenceEdits:
+    """Rejects the edits that are under way, because a copy is about to replace the model (T13 readers-follow)."""
+
+    model: int
+    generation: int
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -326,6 +338,7 @@ Small: TypeAlias = (
     | PutState
     | LoadRows
     | EditRows
+    | FenceEdits
     | ReviseTables
 )
 Command: TypeAlias = UpdateBlock | ApplyStaged | InitialBlock | Small
@@ -442,6 +455,7 @@ _PLAIN: dict[str, type[Any]] = {
     "add_gathered": AddGathered,
     "put_state": PutState,
     "edit_rows": EditRows,
+    "fence_edits": FenceEdits,
     "load_rows": LoadRows,
     "revise_tables": ReviseTables,
 }

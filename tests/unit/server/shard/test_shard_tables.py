@@ -18,6 +18,8 @@ from paramserver.server.rpc.tables import Lookup
 from paramserver.server.shard.leader import streams
 from paramserver.server.shard.machine.commands import (
     EditRows,
+    Edits,
+    FenceEdits,
     HoldShard,
     PinShard,
     ReviseTables,
@@ -167,9 +169,30 @@ def test_only_the_rows_of_the_opening_epoch_count():
     assert values(leading(opened_log(loads[0])), [1]) == {0}
 
 
-def delete(node, key: int) -> None:
+def deletion(key: int, fences: int | None = None) -> EditRows:
     page = Page(np.empty(0, np.uint64), np.empty(0, np.int64), np.empty((0, 64), np.float32), hashed(np.array([key])))
-    node.log.add(EditRows(**MODEL_FIELDS, table=0, page=page.encode(), edit_id=b"one", after=0))
+    return EditRows(**MODEL_FIELDS, table=0, page=page.encode(), edit_id=b"one", after=0, fences=fences)
+
+
+def delete(node, key: int) -> None:
+    node.log.add(deletion(key))
+
+
+def test_the_stored_fence_gives_the_stored_snapshot():
+    (machine := ShardMachine(GROUP)).restore(iter([memoryview((COMPAT / "shard-9.snapshot").read_bytes())]))
+    fence = (COMPAT / "shard-fence.command").read_bytes()
+    assert decode(fence) == FenceEdits(**MODEL_FIELDS)
+    assert machine.apply(as_entry(fence)).ok
+    (stored := ShardMachine(GROUP)).restore(iter([memoryview((COMPAT / "shard-fenced.snapshot").read_bytes())]))
+    assert stored.shards[MODEL].edits == machine.shards[MODEL].edits == Edits(1, 1, (b"first",), fences=1)
+
+
+@pytest.mark.parametrize(("fences", "is_applied"), [(0, False), (1, True), (None, True)])
+def test_a_fence_rejects_only_edits_that_were_prepared_before_it(fences, is_applied):
+    """Clients before 0.12.0 send no number of fences."""
+    (machine := ShardMachine(GROUP)).restore(iter([memoryview((COMPAT / "shard-fenced.snapshot").read_bytes())]))
+    assert machine.apply(as_entry(deletion(3, fences))).ok == is_applied
+    assert (machine.shards[MODEL].edits.count, machine.shards[MODEL].edits.fences) == (1 + is_applied, 1)
 
 
 def test_a_pin_that_replaces_another_sees_a_deletion_at_the_same_step():

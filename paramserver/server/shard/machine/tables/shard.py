@@ -147,10 +147,19 @@ class TableShard(Shard):
             page = Page.decode(store.spec, joined([command.page]))
             with store.lock:  # A lookup that sees the edit must also find it counted (R10 reads-never-go-back).
                 store.edit(page)
-                edits = Edits(edits.count + 1, store.step, (*edits.recent[1 - EDITS_KEPT :], command.edit_id))
-                self.info = replace(self.info, create=replace(self.info.create, edits=edits))
+                recent = (*edits.recent[1 - EDITS_KEPT :], command.edit_id)
+                self._set_edits(replace(edits, count=edits.count + 1, version=store.step, recent=recent))
         except (IndexError, ValueError) as error:
             raise MalformedCommand(str(error)) from None
+
+    def fence_edits(self) -> None:
+        self._set_edits(replace(self.edits, fences=self.edits.fences + 1))
+
+    def is_fenced_off(self, command: EditRows) -> bool:
+        return command.fences is not None and command.fences < self.edits.fences
+
+    def _set_edits(self, edits: Edits) -> None:
+        self.info = replace(self.info, create=replace(self.info.create, edits=edits))
 
     # --- rules and limits
 
