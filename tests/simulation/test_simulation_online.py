@@ -46,6 +46,7 @@ REVERTED_FIXES = (
     "new_partitions_ignored",
     "push_in_flight_looks_interrupted",
     "resize_drops_half_batches",
+    "resize_finishes_half_a_step",
     "stream_ignores_pending_offsets",
     "successor_goes_unnoticed",
     # Backups and changes

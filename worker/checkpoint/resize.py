@@ -48,11 +48,12 @@ def half_batches(saved: Checkpoint) -> dict[int, Record]:
 def synchronous_records(saved: Checkpoint, ranks: int) -> tuple[Record, ...]:
     """Return the records for another number of ranks, which all resume from the newest tracked state of rank 0.
 
-    Each remaining rank keeps its own position.
+    Each remaining rank keeps its own position. Raises FailedPrecondition for an unfinished step with positions, because
+    the blocks that have the step would ignore the new ranks' batches, and the others would lack the removed ranks'.
     """
     steps, positions = (saved.step,) * saved.spec.ranks, []
     for record in saved.records:
-        if record.key == POSITION_KEY and _is_of_stream(record) and saved.unfinished is not None:
+        if record.key == POSITION_KEY and saved.unfinished is not None:
             cause = f"model {saved.spec.name!r} has only a part of the last batches of its stream"
             raise FailedPrecondition(cause, "run the previous number of workers for one more step, and try again")
         if record.key == POSITION_KEY and record.rank < ranks:

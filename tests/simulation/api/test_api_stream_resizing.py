@@ -78,6 +78,24 @@ def test_half_batches_of_removed_ranks_are_completed_by_the_remaining_ones(clust
     assert miscounted(client, source) == []
 
 
+@pytest.mark.parametrize("source_name", [None, "events"], ids=["the script's positions", "model.stream"])
+def test_a_synchronous_model_with_half_a_batch_keeps_its_ranks(cluster, client, source_name):
+    """The blocks that have the step would ignore the first batch of a new rank."""
+    source = MemorySource(4, 4)
+    if source_name:
+        leave_half_a_batch(cluster, source, 0, 1, mode=MODES["bsp"])
+    else:
+        model = counter(victim := cluster.connect(), 0, 1, MODES["bsp"])
+        victim.mute(model.groups[0])
+        push(model, range(4), position={0: 4})
+        sleep(0.5)
+        victim.kill()
+    with pytest.raises(errors.FailedPrecondition, match="only a part of the last batches of its stream"):
+        finish(cluster, source, 2, MODES["bsp"])
+    finish(cluster, source, 1, MODES["bsp"])
+    assert miscounted(client, source) == []
+
+
 def test_a_script_that_gains_the_change_completes_half_a_batch(cluster, client):
     source = MemorySource(9)
     leave_half_a_batch(cluster, source, 0, 1, change=None)
