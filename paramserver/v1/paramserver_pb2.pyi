@@ -1520,10 +1520,13 @@ class ClaimRankResponse(google.protobuf.message.Message):
     VIEW_FIELD_NUMBER: builtins.int
     LOWEST_VERSION_FIELD_NUMBER: builtins.int
     LEASE_MS_FIELD_NUMBER: builtins.int
+    HIGHEST_VERSION_FIELD_NUMBER: builtins.int
     lease_epoch: builtins.int
     lowest_version: builtins.int
     """The lowest version of any block (m in S7 restarted-rank)."""
     lease_ms: builtins.int
+    highest_version: builtins.int
+    """The highest version of any block. Servers before 0.12.0 send 0."""
     @property
     def view(self) -> global___View: ...
     def __init__(
@@ -1533,9 +1536,10 @@ class ClaimRankResponse(google.protobuf.message.Message):
         view: global___View | None = ...,
         lowest_version: builtins.int = ...,
         lease_ms: builtins.int = ...,
+        highest_version: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["view", b"view"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["lease_epoch", b"lease_epoch", "lease_ms", b"lease_ms", "lowest_version", b"lowest_version", "view", b"view"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["highest_version", b"highest_version", "lease_epoch", b"lease_epoch", "lease_ms", b"lease_ms", "lowest_version", b"lowest_version", "view", b"view"]) -> None: ...
 
 global___ClaimRankResponse = ClaimRankResponse
 

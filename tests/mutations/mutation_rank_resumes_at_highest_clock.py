@@ -14,8 +14,8 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def highest(self: AsyncEngine, lease: RankLease) -> int:
+    async def highest(self: AsyncEngine, lease: RankLease) -> tuple[int, bool]:
         states = await self._puller.states(consistency=LINEARIZABLE)
-        return max(state.clocks[lease.rank] for state in states.values())
+        return max(state.clocks[lease.rank] for state in states.values()), False
 
     monkeypatch.setattr(AsyncEngine, "_first_step", highest)

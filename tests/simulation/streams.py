@@ -87,7 +87,7 @@ class StreamWorker(CountingWorker):
             if not system.healed and self._random.random() < 0.1:
                 gradient[:] = HUGE
             control = StepControl(engine.layout)
-            control.position = positions.checked(end)
+            control.position = positions.checked(end, step)
             control.submit((), None)
             system.begun_steps[rank], system.ends[rank] = step + 1, end
             engine.begin(step, PushKind.GRADIENT, gradient, tensors, control=control)

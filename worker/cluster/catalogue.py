@@ -160,6 +160,7 @@ class RankGrant:
     view: RankView
     lowest_version: int
     lease_ms: int
+    highest_version: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -117,6 +117,8 @@ class RankLease:
         In elastic training, the model may have advanced without this rank. From this step on, the model waits for the
         rank.
         """
+        self.highest_version = 0
+        """The highest version of any block at that time, or 0 if the server is too old to report it."""
         self._exclusive = model.spec.mode.asynchronous
         self._had_successor = False
         self._claiming = asyncio.Lock()
@@ -192,7 +194,7 @@ class RankLease:
         self._note_epoch(grant.lease_epoch - 1)  # Each claim adds one to the epoch.
         self._grant = grant
         self._view = max(self._view, grant.view.number)
-        self.step = grant.lowest_version
+        self.step, self.highest_version = grant.lowest_version, grant.highest_version
         return grant.lowest_version
 
     def learn_view(self, number: int) -> bool:

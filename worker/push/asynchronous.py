@@ -93,17 +93,17 @@ class AsyncEngine(Engine):
         self._direct = DirectPusher(group, network=self._network, routes=self._routes, owner=self)
         return self._direct
 
-    async def _first_step(self, lease: RankLease) -> int:
-        """Return this rank's clock.
+    async def _first_step(self, lease: RankLease) -> tuple[int, bool]:
+        """Return this rank's clock, and whether some blocks or rows are ahead of it.
 
         The clock cannot change during the read, because claiming the rank made all groups reject the rank's old
         process.
         """
-        self._note(await self.block_states(), with_weights=False)
+        self._note(states := await self.block_states(), with_weights=False)
         step = self._clocks[lease.rank]
         if self.model.parts:
             self._applied_rows = await AppliedRows.read(self.values, lease.rank, step)
-        return step
+        return step, self._applied_rows is not None or any(one.clocks[lease.rank] > step for one in states.values())
 
     def row_payloads(self, step: int, rows: RowGradient) -> list[Payloads]:
         """Omit the rows that had this push when the model was saved (Y2 half-a-push)."""

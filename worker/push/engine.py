@@ -166,8 +166,9 @@ class Engine:
         """Claim the rank, find the lowest version of all blocks, and open the streams. Raises RankTaken."""
         lease = RankLease(self._catalogue, self.model, rank, changed=self._lease_changed, lost=self._fail)
         await lease.claim()
-        self.step = await self._first_step(lease)
-        self._lease, self._positions = lease, Positions(self.model.spec, self.values, lease)
+        self.step, is_half_applied = await self._first_step(lease)
+        self._lease = lease
+        self._positions = Positions(self.model.spec, self.values, lease, self.step if is_half_applied else None)
         self._resumed_step = self.step if lease.lease_epoch > 1 or self.step else None
         lease.start()
         for shard in self.model.shards:
@@ -177,9 +178,10 @@ class Engine:
     def _new_pusher(self, group: int) -> GroupPusher:
         return GroupPusher(group, network=self._network, routes=self._routes, owner=self)
 
-    async def _first_step(self, lease: RankLease) -> int:
+    async def _first_step(self, lease: RankLease) -> tuple[int, bool]:
+        """Return the step at which the rank continues, and whether some blocks already have its push for that step."""
         self._seen = lease.step
-        return lease.step
+        return lease.step, self.model.spec.mode is Mode.FIXED and lease.highest_version > lease.step
 
     async def claim_any(self, before: int | None, launched: int | None = None) -> None:
         """Claim a free rank, or raise ResourceExhausted.

@@ -42,10 +42,15 @@ def decoded(position: bytes | None) -> Position:
 
 
 class Positions:
-    """The positions of one rank, encoded as plain data. Only the step in flight changes them."""
+    """The positions of one rank, encoded as plain data. Only the step in flight changes them.
 
-    def __init__(self, spec: ModelSpec, values: RankValueCalls, lease: RankLease) -> None:
+    `half_step` is the step that the rank's previous worker has left in only some blocks, if there is one.
+    """
+
+    def __init__(self, spec: ModelSpec, values: RankValueCalls, lease: RankLease, half_step: int | None) -> None:
         self._spec, self._values, self._lease = spec, values, lease
+        self._step_without_position = half_step
+        """A half-applied step whose batch has no position. The blocks that have it would ignore another batch."""
         self.applied: bytes | None = None
         """The position of the last push that every block has applied."""
         self.pending: bytes | None = None
@@ -64,9 +69,11 @@ class Positions:
             self.applied, self.pending = plain_data.loads(record.value)
             if record.step < step and self.pending is not None:
                 self._end(certain=self._spec.mode is not Mode.ELASTIC)
+        if self.pending is not None and step == self._step_without_position:
+            self._step_without_position = None
 
-    def checked(self, position: Position) -> bytes | None:
-        """Encode the position of the next push.
+    def checked(self, position: Position, step: int) -> bytes | None:
+        """Encode the position of the next push, which is for `step`.
 
         Raises InvalidArgument, RankTaken if the position is out of date, or FailedPrecondition for another batch.
         """
@@ -74,6 +81,12 @@ class Positions:
         if position is not None:
             given = plain_data.dumps(position, "position", POSITION_BYTES_MAX)
             self._lease.make_exclusive()
+            if step == self._step_without_position:
+                raise FailedPrecondition(
+                    f"rank {self._lease.rank} of model {self._spec.name!r} has an interrupted push without a position, "
+                    "so the blocks that have that push would ignore this batch",
+                    "run the previous script for one more step, or push once without a position outside model.stream()",
+                )
         if self.pending is None or given == self.pending:
             return given
         pending = decoded(self.pending)

@@ -97,11 +97,13 @@ class RankClaim:
 
     `view` records which lease holds each rank. Every data group has applied this view. `lowest_version` is the lowest
     version of any of the model's blocks, and the rank resumes training from that version (`m` in S7 restarted-rank).
+    `highest_version` shows whether some blocks already have that step.
     """
 
     lease_epoch: int
     view: RankView
     lowest_version: int
+    highest_version: int
     lease_ms: int
 
 
@@ -360,6 +362,7 @@ class CatalogueLeader:
             lease_epoch=answer.value,
             view=self.describe(model=model).view,
             lowest_version=min(group.lowest_version for group in confirmed),
+            highest_version=max(group.highest_version for group in confirmed),
             lease_ms=self._leases.lease_ms,
         )
 

@@ -91,6 +91,7 @@ class Confirmed:
     opened: bool = False
     view: int = 0
     lowest_version: int = 0
+    highest_version: int = 0
     held: tuple[int, int] = (0, 0)
     """A learning rate change first asks each group to hold at a step, where the group waits until it receives the new
     rate. This is the (change number, step) of the last hold that the group has confirmed.
@@ -354,7 +355,7 @@ class ShardReconciler:
                     confirmed.opened = True
                 case SetView(view=view):
                     confirmed.view = max(view.number, reply.view)
-                    confirmed.lowest_version = reply.lowest_version
+                    confirmed.lowest_version, confirmed.highest_version = reply.lowest_version, reply.highest_version
                 case HoldShard(number=number, step=step):
                     settled = RateAdvanced(command.model, command.generation, number, step, RateStage.SETTLED)
                     await self._when_all(settled, group, lambda one: one.held == (number, step))

@@ -96,6 +96,28 @@ def test_a_synchronous_model_with_half_a_batch_keeps_its_ranks(cluster, client, 
     assert miscounted(client, source) == []
 
 
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("is_loaded", [False, True])
+def test_a_stream_does_not_complete_half_a_push_that_has_no_position(cluster, client, tmp_path, mode, is_loaded):
+    """The blocks that have the earlier push would ignore the stream's first batch."""
+    source, model = MemorySource(4, 4), counter(victim := cluster.connect(), mode=MODES[mode])
+    victim.mute(model.groups[0])
+    push(model, [0], value=0.0)
+    sleep(0.5)
+    victim.kill()
+    sleep(LEASE_S)
+    if is_loaded:
+        client.save("counts", tmp_path / "counts.npz")
+        client.load(tmp_path / "counts.npz")
+    with counter(client, mode=MODES[mode]) as model:
+        with pytest.raises(errors.FailedPrecondition, match="an interrupted push without a position"):
+            train(model, source)
+    with counter(client, mode=MODES[mode]) as model:
+        push(model, [0], value=0.0).result()
+        train(model, source)
+    assert miscounted(client, source) == []
+
+
 def test_a_script_that_gains_the_change_completes_half_a_batch(cluster, client):
     source = MemorySource(9)
     leave_half_a_batch(cluster, source, 0, 1, change=None)
