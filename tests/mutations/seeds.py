@@ -1,7 +1,7 @@
 """Measures how many seeds the simulator needs to detect each mutation.
 
 Run `python -m tests.mutations.seeds [NAME ...] [--seeds 60]`. It uses the same seeds as `paramserver sim run --seeds
-0:N`. For each mutation, it prints the number of seeds up to the first failure, and the failure message.
+0:N`. For each mutation, it prints the first failing seed and its failure message.
 """
 
 from __future__ import annotations
@@ -20,22 +20,22 @@ from tests.mutations import catalogue
 SECONDS_MAX = 300.0
 
 
-def first_failing(name: str, seeds: int, kind: str, seconds: float = SECONDS_MAX) -> tuple[int, str]:
-    """Return the number of seeds tried and the first failure, or 0 and a summary if no seed fails."""
+def first_failing(name: str, seeds: int, kind: str, seconds: float = SECONDS_MAX) -> str:
+    """Return the first failing seed with its failure, or a summary if no seed fails."""
     began = time.monotonic()
     patch = pytest.MonkeyPatch()
     catalogue.find(name).install(patch)
     try:
         for seed in range(seeds):
             if time.monotonic() - began > seconds:
-                return 0, f"none within {seed} seeds"
+                return f"none within {seed} seeds"
             try:
                 report = run_one(seed, kind=kind)
             except Exception as error:  # A crash of the simulator also counts as detection.
-                return seed + 1, f"{type(error).__name__}: {error}"[:160]
+                return f"seed {seed}: {type(error).__name__}: {error}"[:160]
             if not report.ok:
-                return seed + 1, str(report.failure).splitlines()[0][:160]
-        return 0, f"none within {seeds} seeds"
+                return f"seed {seed}: {report.failure.splitlines()[0]}"[:160]
+        return f"none within {seeds} seeds"
     finally:
         patch.undo()
 
@@ -52,8 +52,7 @@ def main(args: Sequence[str] | None = None) -> int:
     with multiprocessing.get_context("spawn").Pool(options.jobs, maxtasksperchild=1) as pool:
         running = [pool.apply_async(first_failing, (name, options.seeds, options.kind)) for name in names]
         for name, found in zip(names, running, strict=True):
-            count, description = found.get()
-            print(f"{name:<40} {count or '-':>4}  {description}", flush=True)
+            print(f"{name:<40} {found.get()}", flush=True)
     return 0
 
 

@@ -4,6 +4,7 @@ Most of these tests play short written stories. `test_simulation_search.py` play
 """
 
 import gc
+import json
 import weakref
 from collections import Counter
 from dataclasses import replace
@@ -12,8 +13,9 @@ from functools import partial
 import pytest
 
 from paramserver.admin import backup
+from paramserver.cli import main
 from paramserver.lab.simulation import campaign
-from paramserver.lab.simulation.online import counter, operators, outages, readers
+from paramserver.lab.simulation.online import counter, operators, outages, readers, run
 from paramserver.lab.simulation.online.events import COPIES_MAX, Event, Kind, Level, Reader, Story, draw_story
 from paramserver.lab.simulation.online.run import run_online_case
 from paramserver.lab.simulation.online.shrinking import shrink_online_story
@@ -182,6 +184,21 @@ def test_a_failing_story_shrinks_to_the_event_that_it_needs(monkeypatch):
     shrunk = shrink_online_story(CASE, run_online_case(CASE, told), told).report
     assert (shrunk.ok, shrunk.faults, shrunk.plan[0]) == (False, {"set_rate": 1}, "a story with mode asp, ranks=1")
     assert "an operator sets" in shrunk.plan[1]
+
+
+def test_a_sweep_prints_its_verdict_and_a_command_that_reproduces_the_failure(monkeypatch, capsys):
+    monkeypatch.setattr(run, "draw_story", lambda _: story())
+    sweep = ["sim", "run", "--kind", "online", "--seeds", "7:8", "--nodes", "1", "--protocol", "paxos", "--no-shrink"]
+    assert main(sweep) == 0
+    *_, waivers, verdict, summary = capsys.readouterr().out.splitlines()
+    assert (waivers, verdict, json.loads(summary)["waived"]) == ("no check was waived", "1 of 1 seeds passed", {})
+
+    monkeypatch.setattr(TableRows, "confirmed", property(lambda _: False, lambda *_: None))
+    assert main(sweep) == 1
+    *_, verdict, hint, summary = capsys.readouterr().out.splitlines()
+    assert verdict == "1 of 1 seeds failed: seed 7"
+    assert main(hint.partition("run: paramserver ")[2].split()) == 1
+    assert json.loads(capsys.readouterr().out.splitlines()[-1])["events"] == json.loads(summary)["events"]
 
 
 @pytest.mark.long

@@ -36,16 +36,14 @@ def run(values: flags.Values, problems: list[str]) -> int:
     if values["trace"]:
         case = replace(case, options=replace(case.options, keep_trace=True))
     report = campaign.run_case(case, kind=kind)
+    heading = ""
     if values["shrink"] and not report.ok:
         shrunk = campaign.shrink_one(seed, report, kind=kind, nodes=nodes, protocol=protocol)
-        case, report = shrunk.case, shrunk.report
+        case, report, heading = shrunk.case, shrunk.report, f"after {shrunk.runs} runs, shrunk to:\n"
     if report.trace:
         print(report.trace)
         print()
-    if kind in campaign.SCRIPTED:  # A story brings its own load and faults.
-        print(case.describe_cluster(), *report.plan, sep="\n")
-    else:
-        print(case.describe())
+    print(heading + campaign.describe(case, report, kind=kind))
     print(f"\nseed {seed}: {report.failure or 'fine'}")
     shown = {
         "seed": seed,

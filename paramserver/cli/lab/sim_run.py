@@ -101,7 +101,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     if not interrupted and not values["no_shrink"]:
         interrupted = _explain(totals, kind, values["nodes"], values["protocol"])
     if not values["json"]:
-        _show(totals, wall_s, values["protocol"])
+        _show(totals, wall_s, values)
     print(json.dumps(totals.as_json(wall_s)))
     if totals.failed or totals.unreached():
         return codes.CHECK_FAILED
@@ -143,13 +143,14 @@ def _explain(totals: Totals, kind: str, nodes: int | None, protocol: str) -> boo
         for report in sorted(totals.failed, key=lambda failed: failed.seed)[:FAILURES_SHOWN]:
             _say(f"seed {report.seed}: searching for a smaller case with the same failure")
             shrunk = campaign.shrink_one(report.seed, report, kind=kind, nodes=nodes, protocol=protocol)
-            _say(f"{shrunk.report.text()}\n\nafter {shrunk.runs} runs, shrunk to:\n{shrunk.case.describe()}")
+            case = campaign.describe(shrunk.case, shrunk.report, kind=kind)
+            _say(f"{shrunk.report.text()}\n\nafter {shrunk.runs} runs, shrunk to:\n{case}")
     except KeyboardInterrupt:
         return True
     return False
 
 
-def _show(totals: Totals, wall_s: float, protocol: str) -> None:
+def _show(totals: Totals, wall_s: float, values: flags.Values) -> None:
     seconds = totals.simulated_ms / 1000
     print(
         f"{totals.seeds} seeds in {wall_s:.1f} s: {totals.events} events, {totals.operations_checked} responses checked"
@@ -161,9 +162,18 @@ def _show(totals: Totals, wall_s: float, protocol: str) -> None:
         print(f"  {count:8}  reached: {name}")
     for name, count in totals.waived().items():
         print(f"  {count:8}  waived: {name}")
+    if totals.reached() and not totals.waived():
+        print("no check was waived")
     if unreached := totals.unreached():
         print(f"failed: no seed reached these states: {', '.join(unreached)}")
-    if totals.failed:
-        print("failed: " + " ".join(str(seed) for seed in sorted(report.seed for report in totals.failed)))
-        flag = "" if protocol == PROTOCOL.default else f" --protocol {protocol}"
-        print(f"run paramserver sim replay SEED{flag} to reproduce a failure")
+    if failed := sorted(report.seed for report in totals.failed):
+        print(f"{len(failed)} of {totals.seeds} seeds failed: " + ", ".join(f"seed {seed}" for seed in failed))
+        print(f"to reproduce the first failure, run: {_replay_command(failed[0], values)}")
+    else:
+        print(f"{totals.seeds} of {len(values['seeds'])} seeds passed")
+
+
+def _replay_command(seed: int, values: flags.Values) -> str:
+    """Return the command that repeats a seed. With other values for these flags, it would simulate something else."""
+    given = (f"--{name} {values[name]}" for name in ("kind", "protocol", "nodes") if values[name] is not None)
+    return " ".join(("paramserver sim replay", str(seed), *given))

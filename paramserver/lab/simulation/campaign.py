@@ -154,6 +154,11 @@ def shrink_one(seed: int, report: Report, *, kind: str = "", nodes: int | None =
         return shrink(case, report, partial(run_case, kind=kind))
 
 
+def describe(case: Case, report: Report, *, kind: str = "") -> str:
+    """Return a run's cluster, load and faults. A scripted kind ignores the load and the faults of its case."""
+    return "\n".join((case.describe_cluster(), *report.plan)) if kind in SCRIPTED else case.describe()
+
+
 @dataclass(slots=True)
 class Totals:
     """The sum of all reports so far."""
@@ -206,7 +211,7 @@ class Totals:
             "simulated_to_real": round(self.simulated_ms / 1000 / wall_s, 2) if wall_s else 0.0,
             "kinds": dict(sorted(self.kinds.items())),
             **({"reached": self.reached(), "unreached": self.unreached()} if self.reached() else {}),
-            **({"waived": self.waived()} if self.waived() else {}),
+            **({"waived": self.waived()} if self.reached() or self.waived() else {}),
         }
 
 

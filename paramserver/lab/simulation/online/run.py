@@ -63,7 +63,8 @@ def run_online_case(case: Case, story: Story | None = None) -> Report:
         while report.ok and copies:
             copy = copies.pop()
             nodes, groups = random.Random(copy.salt).choice(NEW_CLUSTERS)
-            plot.script.append(f"{copy.path.name} is restored into a new cluster: {nodes} servers, {groups} groups")
+            cluster = f"servers: {nodes}, data groups: {groups}"
+            plot.script.append(f"{copy.path.name} is restored into a new cluster ({cluster}), whose clock starts at 0")
             act = _Act(replace(case, nodes=nodes, groups=groups), plot, events, copies, copy)
             report = _joined(report, act.run())
     return replace(report, plan=(*story.describe(), *plot.script))

@@ -179,7 +179,8 @@ def main() -> None:
     options = parser.parse_args()
     explorer = Explorer(options.protocol, SCOPES[options.scope])
     explorer.exhaust()
-    print(f"no violation in {explorer.positions:,} positions ({time.process_time():.0f} CPU seconds)")
+    cost = f"{explorer.positions:,} states, {time.process_time():.0f} s of CPU time"
+    print(f"exhausted the scope {options.scope} on {options.protocol} without a violation ({cost})")
 
 
 if __name__ == "__main__":
