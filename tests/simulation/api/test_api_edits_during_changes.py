@@ -105,7 +105,7 @@ def test_no_deleted_row_returns_if_calls_stall_at_random(cluster, client, monkey
         while keys:
             with contextlib.suppress(FailedPrecondition):
                 client.divide(name)
-            sleep(source.choice(STALLS_S))
+            sleep(source.uniform(0, 2))
 
     stall_calls(monkeypatch, stall)
     operators, possible = [cluster.start_thread(work) for work in (delete, divide)], set(KEYS.tolist())
@@ -116,5 +116,5 @@ def test_no_deleted_row_returns_if_calls_stall_at_random(cluster, client, monkey
         possible = stored
         sleep(0.2)
     assert [one.result() for one in operators] == [None, None]
-    assert deleted
-    assert client.describe(name).generation > 1
+    client.divide(name)
+    assert stored_keys(reader) <= possible - deleted
