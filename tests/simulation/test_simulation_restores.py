@@ -207,6 +207,28 @@ def test_half_of_a_repeated_push_survives_a_second_load(tmp_path):
     on_cluster(complete, groups=1)
 
 
+def test_half_a_push_without_a_position_rejects_a_position_after_its_parts_were_merged(tmp_path):
+    """The single part's clock does not show that some of its rows have the push."""
+    table = paramserver.table(1, paramserver.sgd(1.0), max_rows=1000, buckets=16)
+    rows, path = {"t": (KEYS, np.ones((len(KEYS), 1), np.float32))}, tmp_path / "half.npz"
+
+    def interrupt(cluster, client):
+        model = (victim := cluster.connect()).model("m", tables={"t": table}, mode=paramserver.asp(), rank=0)
+        victim.mute(model.groups[0])
+        model.push(rows=rows)
+        sleep(0.5)
+        victim.kill()
+        client.save("m", path)
+
+    def resume(_cluster, client):
+        client.load(path)
+        with pytest.raises(errors.FailedPrecondition, match="an interrupted push without a position"):
+            client.model("m", rank=0).push(rows=rows, position=1)
+
+    on_cluster(interrupt, groups=3)
+    on_cluster(resume, groups=1)
+
+
 def test_half_a_push_survives_a_load_with_more_buckets(tmp_path):
     """The number of parts stays, but a higher `max_rows` moves their borders."""
     model = RandomModel("asp", 1)

@@ -12,6 +12,7 @@ from paramserver.errors import FailedPrecondition
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 from paramserver.wire.methods import Method
 from paramserver.worker.cluster.leader_calls import LeaderCalls
+from paramserver.worker.tables.edits import RowEditor
 from tests.process.changes_helpers import NAMES, day
 from tests.simulation.seeds import new_seeds
 
@@ -45,7 +46,7 @@ def stored_keys(handle):
     return set(KEYS[handle.tables["user"].lookup(KEYS, consistency=paramserver.LINEARIZABLE)[:, 0] != 0].tolist())
 
 
-@pytest.mark.parametrize("begins", ["before the load", "after the last check"])
+@pytest.mark.parametrize("begins", ["and stalls in its find", "and stalls in its edit", "after the last check"])
 @pytest.mark.parametrize("ends", ["switches", "fails"])
 def test_a_deletion_waits_for_the_end_of_a_division(cluster, client, monkeypatch, begins, ends):
     """The deletion reaches the groups after the division has checked for edits, and before it switches to its copy."""
@@ -53,7 +54,8 @@ def test_a_deletion_waits_for_the_end_of_a_division(cluster, client, monkeypatch
     reader, table = client.model(name), client.model(name).tables["user"]
 
     async def stall(method, request):
-        if method is Method.EDIT_ROWS and request.edit.page:
+        is_finding = method is Method.FIND_ROWS and request.hashes and begins == "and stalls in its find"
+        if is_finding or (method is Method.EDIT_ROWS and request.edit.page):
             reached.add("sending")
             await until(lambda: "switching" in reached)
         elif method is Method.OPEN_MODEL:
@@ -63,7 +65,7 @@ def test_a_deletion_waits_for_the_end_of_a_division(cluster, client, monkeypatch
                 raise FailedPrecondition("the division is interrupted")
 
     stall_calls(monkeypatch, stall)
-    if begins == "before the load":
+    if begins != "after the last check":
         deleting = cluster.start_thread(table.delete, KEYS)
         assert wait_until(lambda: "sending" in reached, 60)
     dividing = cluster.start_thread(client.divide, name)
@@ -82,6 +84,21 @@ def test_a_deletion_waits_for_the_end_of_a_division(cluster, client, monkeypatch
         with pytest.raises(FailedPrecondition, match="is interrupted"):
             dividing.result()
         assert (deleting.result(), stored_keys(reader)) == (len(KEYS), set())
+
+
+def test_a_deletion_whose_retry_meets_a_fence_still_counts_its_rows(client, monkeypatch):
+    """A part has applied the deletion, but its response was lost, and a change that then fails has fenced the part."""
+    table, edit, lost = client.model(table_of_ones(client)).tables["user"], RowEditor._edit, []
+
+    async def losing_a_response(editor, model, part, **fields):
+        if not lost:
+            lost.append(part)
+            await edit(editor, model, part, **fields)
+            await editor.fence(model)
+        return await edit(editor, model, part, **fields)
+
+    monkeypatch.setattr(RowEditor, "_edit", losing_a_response)
+    assert table.delete(KEYS) == len(KEYS)
 
 
 @pytest.mark.parametrize("seed", new_seeds("edits during changes"))

@@ -118,6 +118,19 @@ def test_a_stream_does_not_complete_half_a_push_that_has_no_position(cluster, cl
     assert miscounted(client, source) == []
 
 
+def test_an_elastic_rank_with_positions_can_join_during_another_rank_s_step(cluster, client):
+    elastic = {"ranks": 2, "mode": paramserver.bsp(elastic=True), "change": None}
+    model = counter(victim := cluster.connect(), 0, **elastic)
+    victim.mute(model.groups[0])
+    push(model, [0])
+    sleep(0.5)
+    victim.kill()
+    sleep(LEASE_S)
+    with counter(client, 1, **elastic) as model:
+        push(model, [1], position=1).result()
+        assert model.position == 1
+
+
 def test_a_script_that_gains_the_change_completes_half_a_batch(cluster, client):
     source = MemorySource(9)
     leave_half_a_batch(cluster, source, 0, 1, change=None)
