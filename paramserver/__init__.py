@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from paramserver.numerics.tables.optimizers import ftrl, rowwise_adagrad
     from paramserver.numerics.types import Codec, GradientCodec
     from paramserver.worker import (
+        ALLOW_STALE,
         LINEARIZABLE,
         Client,
         Contributed,
@@ -71,6 +72,7 @@ _HOMES = {
     "Client": "paramserver.worker",
     "Contributed": "paramserver.worker",
     "Codec": "paramserver.numerics.types",
+    "ALLOW_STALE": "paramserver.worker",
     "LINEARIZABLE": "paramserver.worker",
     "FileSource": "paramserver.worker.api.streams.files",
     "Future": "paramserver.worker",
@@ -130,6 +132,7 @@ _HOMES = {
 }
 
 __all__ = [
+    "ALLOW_STALE",
     "LINEARIZABLE",
     "Batch",
     "Change",

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from paramserver.worker.publish.publisher import Published, Publisher
     from paramserver.worker.publish.subscriber import Subscriber, Weights
     from paramserver.worker.publish.table_readers import TableCopy, TableReader, TableReaders
-    from paramserver.worker.types.consistency import LINEARIZABLE, bounded
+    from paramserver.worker.types.consistency import ALLOW_STALE, LINEARIZABLE, bounded
     from paramserver.worker.types.spec import Spec, asp, bsp, rounds, ssp
     from paramserver.worker.types.tensors import Contributed, Pushed, Tensors
 
@@ -52,6 +52,7 @@ os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
 _HOMES = {
     "connect": "paramserver.worker.api.client.client",
     "Client": "paramserver.worker.api.client.client",
+    "ALLOW_STALE": "paramserver.worker.types.consistency",
     "LINEARIZABLE": "paramserver.worker.types.consistency",
     "bounded": "paramserver.worker.types.consistency",
     "Future": "paramserver.worker.concurrency.futures",
@@ -83,6 +84,7 @@ _HOMES = {
 }
 
 __all__ = [
+    "ALLOW_STALE",
     "LINEARIZABLE",
     "Client",
     "Contributed",

@@ -37,6 +37,13 @@ LINEARIZABLE = Consistency(linearizable=True)
 
 It costs one round of heartbeats and needs a quorum.
 """
+ALLOW_STALE = Consistency(linearizable=True, optional=True)
+"""A consistency level that accepts old data, so that reads continue without a majority of the servers.
+
+The read is linearizable if a replica can confirm that it is current. Otherwise, it returns the state of the most
+advanced replica that is reachable, and the result's `confirmed` is False. A handle never returns an older state than it
+has returned before.
+"""
 NEWEST = Consistency(linearizable=True, optional=True)
 """The default for a handle without a rank (R7 newest-reads).
 
