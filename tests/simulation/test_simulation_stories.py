@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 import pytest
 
+from paramserver.consensus.simulation.damage import covered_batches
 from paramserver.lab.simulation import campaign
 from paramserver.lab.simulation.stories.events import MAIN, OTHER, Story, draw_story_case
 from paramserver.lab.simulation.stories.people import People
@@ -14,6 +15,7 @@ from paramserver.lab.simulation.stories.run import run_story_case
 from paramserver.lab.simulation.stories.stage import Stage
 from paramserver.lab.simulation.unattended.clients import SimulatedAdmin
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
+from paramserver.lab.simulation.unattended.world import DATA_DIRECTORY
 from paramserver.server.features import JOINING
 from paramserver.server.membership.standing import Standing
 from paramserver.v1 import paramserver_pb2 as pb
@@ -121,6 +123,21 @@ def test_a_copy_is_recognized_however_often_it_has_started(site):
     site.stage.mend()
     site.start(3, volume=copy)
     assert "older copy" in site.await_exit(3)
+
+
+@story("clusters healed")
+def test_a_corrupt_record_of_a_start_does_not_make_a_directory_a_copy(site):
+    """A misdirected write destroys the batch that records the last start. The server runs, and is rebuilt."""
+    site.found(1, 2, 3)
+    site.start(3, volume=site.stop(3))
+    site.await_ready(3)
+    assert not site.work()
+    volume = site.stop(3)
+    head = [one for one in covered_batches(volume.filesystem, f"{DATA_DIRECTORY}/wal") if not one.start][-1]
+    volume.filesystem.overwrite(head.path, bytes(head.end))
+    site.start(3, volume=volume)
+    sleep(2)
+    assert site.stage.nodes[3].running, site.stage.nodes[3].last_words
 
 
 @story("clusters healed")

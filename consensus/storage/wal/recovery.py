@@ -294,9 +294,19 @@ class Reader:
                 if last == first:
                     self._table(newest.head, f"the head of segment {number}")
                 if not expected:
+                    self._skip_lost_starts(last)
                     last = max(last, later)
         self._out.next_batch = max(self._out.next_batch, last + 1)
         self._out.segments.append(SegmentRow(number, offset, first, last, min(durable, last)))
+
+    def _skip_lost_starts(self, first_lost: int) -> None:
+        """Count one start for each batch from `first_lost` on, which is where the readable log ends.
+
+        Each of these batches may have been the head with which a later start began. Peers may have seen that start, and
+        would take a node that reports its number again for an older copy (C4 incarnations). Skipping the numbers hides
+        no such copy from them in a way that matters, because this loss already stops all replicas of the node.
+        """
+        self._out.incarnation += max(0, self._stray.batch - first_lost + 1)
 
     def _next(self, data: bytes, offset: int, number: int, expected: int) -> VerifiedBatch | str:
         try:

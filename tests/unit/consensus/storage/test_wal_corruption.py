@@ -433,6 +433,30 @@ def test_losing_newest_segment_head_loses_every_groups_vote() -> None:
     assert recovery.groups
 
 
+@pytest.mark.parametrize("seed", range(20))
+def test_a_start_with_a_destroyed_head_is_never_counted_again(seed: int) -> None:
+    """The heads of up to five starts are zeroed. The next start has a higher incarnation than all of them."""
+    source = random.Random(seed)
+    disk, _, _ = three_batches()
+    heads = []
+    for _ in range(source.randint(1, 5)):
+        disk.kill()
+        wal, lost = open_log(disk, KEEP)
+        assert wal._active is not None
+        heads.append((active_path(wal), wal._active.end))
+        for term in range(source.randint(0, 2)):
+            wal.write([vote(3, 10 * lost.incarnation + term)])
+            wal.sync()
+    wal.idle()
+    for path, end in heads:
+        if disk.exists(path):
+            disk.overwrite(path, bytes(end))
+    recovery = reopen(disk, KEEP)
+    assert recovery.incarnation > lost.incarnation
+    assert recovery.damage
+    assert all(group.hard_state_lost for group in recovery.groups.values())
+
+
 def test_missing_segment_affects_only_groups_with_entries_in_it() -> None:
     """A segment in the middle of the log is deleted. Group 1 had entries in it and is reported as corrupt, while
     group 2 keeps its latest vote.
