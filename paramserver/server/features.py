@@ -96,6 +96,10 @@ DRAINS = "recorded drains"
 """A metadata leader that works off recorded drains. Until all nodes have this, a drain starts all its moves at once."""
 RELAYS = "relays"
 """The call `Relay`. Nodes send it only to peers that have this feature, so it is never required."""
+GUARDED_LOADS = "guarded loads"
+"""The field `ModelOpened.replacement`. Until all nodes have this, only the leader checks what a load may replace."""
+OWNERS = "recorded owners"
+"""The field `ModelSpec.internal`. Older servers ignore it, so it is never required."""
 ASYNCHRONOUS = ("asp", "ssp")
 """Models in the two asynchronous modes."""
 
@@ -116,9 +120,11 @@ COMMAND_FEATURES = (
     BUNDLES,
     DRAINS,
     RELAYS,
+    GUARDED_LOADS,
+    OWNERS,
     *ASYNCHRONOUS,
 )
-NEVER_REQUIRED = frozenset({VERDICTS, COMPARED_CRCS, STARTS_OPEN, CLUSTER_FACTS, JOINING, DRAINS, RELAYS})
+NEVER_REQUIRED = frozenset({VERDICTS, COMPARED_CRCS, STARTS_OPEN, CLUSTER_FACTS, JOINING, DRAINS, RELAYS, OWNERS})
 """The features without which a node can still hold any replica."""
 KNOWN_TO_ALL = frozenset({"sgd", "momentum", "adam", "fp32", "bf16", "fp16", "fixed"})
 """The features that predate negotiation, so every server has them. Never add to this set."""

@@ -585,6 +585,7 @@ class ModelSpec(google.protobuf.message.Message):
     GRACE_MS_FIELD_NUMBER: builtins.int
     STALENESS_FIELD_NUMBER: builtins.int
     HISTORY_FIELD_NUMBER: builtins.int
+    INTERNAL_FIELD_NUMBER: builtins.int
     name: builtins.str
     ranks: builtins.int
     reduction: global___Reduction.ValueType
@@ -602,6 +603,8 @@ class ModelSpec(google.protobuf.message.Message):
     """In SSP mode, how many steps a rank may be ahead of the slowest rank."""
     history: builtins.str
     """The changes that the model has had, as JSON (paramserver/model/history.py). Empty if the model has no record."""
+    internal: builtins.bool
+    """Whether a model named OWNER.buffers or OWNER.N belongs to OWNER. It is absent if its creator did not record that."""
     @property
     def tensors(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TensorSpec]: ...
     @property
@@ -622,9 +625,11 @@ class ModelSpec(google.protobuf.message.Message):
         grace_ms: builtins.int = ...,
         staleness: builtins.int = ...,
         history: builtins.str = ...,
+        internal: builtins.bool | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["optimizer", b"optimizer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["block_bytes", b"block_bytes", "grace_ms", b"grace_ms", "history", b"history", "log_codec", b"log_codec", "min_workers", b"min_workers", "mode", b"mode", "name", b"name", "non_finite", b"non_finite", "optimizer", b"optimizer", "ranks", b"ranks", "reduction", b"reduction", "staleness", b"staleness", "tensors", b"tensors"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_internal", b"_internal", "internal", b"internal", "optimizer", b"optimizer"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_internal", b"_internal", "block_bytes", b"block_bytes", "grace_ms", b"grace_ms", "history", b"history", "internal", b"internal", "log_codec", b"log_codec", "min_workers", b"min_workers", "mode", b"mode", "name", b"name", "non_finite", b"non_finite", "optimizer", b"optimizer", "ranks", b"ranks", "reduction", b"reduction", "staleness", b"staleness", "tensors", b"tensors"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_internal", b"_internal"]) -> typing.Literal["internal"] | None: ...
 
 global___ModelSpec = ModelSpec
 
@@ -1267,7 +1272,9 @@ global___ClaimInitializationResponse = ClaimInitializationResponse
 
 @typing.final
 class OpenModelRequest(google.protobuf.message.Message):
-    """With `replaces`, the model opens only if it replaces that model, and that model still has the view `view`."""
+    """With `replaces`, the model opens only if it replaces that model, and that model still has the view `view`.
+    Otherwise, a loaded model repeats the `replacement` of its LoadModelRequest.
+    """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -1279,6 +1286,7 @@ class OpenModelRequest(google.protobuf.message.Message):
     EPOCH_FIELD_NUMBER: builtins.int
     REPLACES_FIELD_NUMBER: builtins.int
     VIEW_FIELD_NUMBER: builtins.int
+    REPLACEMENT_FIELD_NUMBER: builtins.int
     session: builtins.int
     sequence: builtins.int
     secret: builtins.bytes
@@ -1287,6 +1295,7 @@ class OpenModelRequest(google.protobuf.message.Message):
     epoch: builtins.int
     replaces: builtins.int
     view: builtins.int
+    replacement: builtins.int
     def __init__(
         self,
         *,
@@ -1298,8 +1307,9 @@ class OpenModelRequest(google.protobuf.message.Message):
         epoch: builtins.int = ...,
         replaces: builtins.int = ...,
         view: builtins.int = ...,
+        replacement: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "generation", b"generation", "model", b"model", "replaces", b"replaces", "secret", b"secret", "sequence", b"sequence", "session", b"session", "view", b"view"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "generation", b"generation", "model", b"model", "replacement", b"replacement", "replaces", b"replaces", "secret", b"secret", "sequence", b"sequence", "session", b"session", "view", b"view"]) -> None: ...
 
 global___OpenModelRequest = OpenModelRequest
 
@@ -2029,6 +2039,9 @@ class LoadModelRequest(google.protobuf.message.Message):
     deleted.
     With `changes`, the spec may differ from the spec of the existing model. `parts` is the number of parts that
     the tables must keep, because a push has reached only some of them, or 0 if the server may choose.
+    `replacement` selects the existing model that the load may replace (paramserver/model/replacement.py):
+    1 an unused one, 2 one in which the caller holds a rank and no step was made, 3 one without held ranks, 4 any.
+    3 and 4 need the admin role. 0 means 2 if the caller holds a rank, and 1 otherwise.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -2043,6 +2056,7 @@ class LoadModelRequest(google.protobuf.message.Message):
     SHIFTS_FIELD_NUMBER: builtins.int
     CHANGES_FIELD_NUMBER: builtins.int
     PARTS_FIELD_NUMBER: builtins.int
+    REPLACEMENT_FIELD_NUMBER: builtins.int
     session: builtins.int
     sequence: builtins.int
     secret: builtins.bytes
@@ -2051,6 +2065,7 @@ class LoadModelRequest(google.protobuf.message.Message):
     shifts: builtins.bool
     changes: builtins.bool
     parts: builtins.int
+    replacement: builtins.int
     @property
     def spec(self) -> global___ModelSpec: ...
     @property
@@ -2068,9 +2083,10 @@ class LoadModelRequest(google.protobuf.message.Message):
         shifts: builtins.bool = ...,
         changes: builtins.bool = ...,
         parts: builtins.int | None = ...,
+        replacement: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_parts", b"_parts", "parts", b"parts", "spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_parts", b"_parts", "changes", b"changes", "parts", b"parts", "rates", b"rates", "secret", b"secret", "sequence", b"sequence", "session", b"session", "shifts", b"shifts", "spec", b"spec", "step", b"step", "stripes", b"stripes"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_parts", b"_parts", "changes", b"changes", "parts", b"parts", "rates", b"rates", "replacement", b"replacement", "secret", b"secret", "sequence", b"sequence", "session", b"session", "shifts", b"shifts", "spec", b"spec", "step", b"step", "stripes", b"stripes"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_parts", b"_parts"]) -> typing.Literal["parts"] | None: ...
 
 global___LoadModelRequest = LoadModelRequest
@@ -6777,11 +6793,13 @@ class ModelOpened(google.protobuf.message.Message):
     EPOCH_FIELD_NUMBER: builtins.int
     REPLACES_FIELD_NUMBER: builtins.int
     VIEW_FIELD_NUMBER: builtins.int
+    REPLACEMENT_FIELD_NUMBER: builtins.int
     model: builtins.int
     generation: builtins.int
     epoch: builtins.int
     replaces: builtins.int
     view: builtins.int
+    replacement: builtins.int
     def __init__(
         self,
         *,
@@ -6790,8 +6808,9 @@ class ModelOpened(google.protobuf.message.Message):
         epoch: builtins.int = ...,
         replaces: builtins.int = ...,
         view: builtins.int = ...,
+        replacement: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "generation", b"generation", "model", b"model", "replaces", b"replaces", "view", b"view"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "generation", b"generation", "model", b"model", "replacement", b"replacement", "replaces", b"replaces", "view", b"view"]) -> None: ...
 
 global___ModelOpened = ModelOpened
 
