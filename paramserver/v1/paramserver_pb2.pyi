@@ -7588,8 +7588,10 @@ class LeavingRecord(google.protobuf.message.Message):
     MODEL_FIELD_NUMBER: builtins.int
     GENERATION_FIELD_NUMBER: builtins.int
     GROUPS_FIELD_NUMBER: builtins.int
+    NAME_FIELD_NUMBER: builtins.int
     model: builtins.int
     generation: builtins.int
+    name: builtins.str
     @property
     def groups(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     def __init__(
@@ -7598,8 +7600,9 @@ class LeavingRecord(google.protobuf.message.Message):
         model: builtins.int = ...,
         generation: builtins.int = ...,
         groups: collections.abc.Iterable[builtins.int] | None = ...,
+        name: builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "groups", b"groups", "model", b"model"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["generation", b"generation", "groups", b"groups", "model", b"model", "name", b"name"]) -> None: ...
 
 global___LeavingRecord = LeavingRecord
 

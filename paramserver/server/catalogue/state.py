@@ -219,6 +219,8 @@ class DeletedModel:
     model: ModelId
     generation: int
     groups: frozenset[GroupId]
+    name: str = ""
+    """The model's name. It is empty if the record comes from a snapshot of 0.12.0."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

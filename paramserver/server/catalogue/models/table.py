@@ -164,4 +164,4 @@ def delete(model: ModelRecord, command: DeleteModel, session: SessionId) -> Comm
 
 
 def leaving(model: ModelRecord) -> DeletedModel:
-    return DeletedModel(model.model, model.generation, frozenset(model.groups))
+    return DeletedModel(model.model, model.generation, frozenset(model.groups), model.spec.name)

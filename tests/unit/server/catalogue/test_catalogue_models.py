@@ -73,7 +73,7 @@ def test_delete_returns_after_every_group_drops_its_shard() -> None:
 
         world.leader._leadership.reconciler._execute = delayed_execute  # type: ignore[union-attr]
         deleting = asyncio.create_task(world.leader.lifecycle.delete_model(world.caller(), model.model, 1, force=False))
-        await until(lambda: world.machine.leaving.get(model.model) == DeletedModel(model.model, 1, frozenset({3})))
+        await until(lambda: world.machine.leaving.get(model.model) == DeletedModel(model.model, 1, frozenset({3}), "m"))
         assert not deleting.done()
         slow.set()
         await deleting
