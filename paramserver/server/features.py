@@ -68,6 +68,10 @@ NAMED_TABLES = "named tables"
 """Tables with members, the command `EditRows`, and loads that change a model's spec."""
 FENCED_EDITS = "fenced edits"
 """The command `FenceEdits`. Until all nodes have this, a change does not send it."""
+OMITTED = "omitted tensors"
+"""Updates that leave some tensors of a block unchanged, in a model without parameter groups."""
+BARRIER_JOBS = "jobs of barriers"
+"""The job that has passed a barrier. Older servers ignore it, so it is never required."""
 HISTORY = "recorded changes"
 """The history of a model's changes, and the optimizer state of layers and tables that a change added or reset."""
 TABLE_UNDO = "undo records"
@@ -107,6 +111,8 @@ COMMAND_FEATURES = (
     *(PUBLISHED, RESTORED, CUT, PARTS, DISCARD, UNFINISHED, LOCKS, STRIPES, MANY_RANKS, SHIFTED_TABLES),
     NAMED_TABLES,
     FENCED_EDITS,
+    OMITTED,
+    BARRIER_JOBS,
     HISTORY,
     TABLE_UNDO,
     OVERFLOWED,
@@ -124,7 +130,9 @@ COMMAND_FEATURES = (
     OWNERS,
     *ASYNCHRONOUS,
 )
-NEVER_REQUIRED = frozenset({VERDICTS, COMPARED_CRCS, STARTS_OPEN, CLUSTER_FACTS, JOINING, DRAINS, RELAYS, OWNERS})
+NEVER_REQUIRED = frozenset(
+    {BARRIER_JOBS, VERDICTS, COMPARED_CRCS, STARTS_OPEN, CLUSTER_FACTS, JOINING, DRAINS, RELAYS, OWNERS}
+)
 """The features without which a node can still hold any replica."""
 KNOWN_TO_ALL = frozenset({"sgd", "momentum", "adam", "fp32", "bf16", "fp16", "fixed"})
 """The features that predate negotiation, so every server has them. Never add to this set."""

@@ -208,8 +208,12 @@ class _PushKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumT
     INITIAL: _PushKind.ValueType  # 4
     RELEASE: _PushKind.ValueType  # 5
     REWIND: _PushKind.ValueType  # 6
+    PARTIAL: _PushKind.ValueType  # 7
 
-class PushKind(_PushKind, metaclass=_PushKindEnumTypeWrapper): ...
+class PushKind(_PushKind, metaclass=_PushKindEnumTypeWrapper):
+    """PARTIAL is a GRADIENT with `absent` for a model without parameter groups. Servers before 0.13.0 would ignore that mask,
+    but reject this kind.
+    """
 
 PUSH_KIND_UNSPECIFIED: PushKind.ValueType  # 0
 GRADIENT: PushKind.ValueType  # 1
@@ -218,6 +222,7 @@ EMPTY: PushKind.ValueType  # 3
 INITIAL: PushKind.ValueType  # 4
 RELEASE: PushKind.ValueType  # 5
 REWIND: PushKind.ValueType  # 6
+PARTIAL: PushKind.ValueType  # 7
 global___PushKind = PushKind
 
 class _BlockStatus:
@@ -1662,6 +1667,7 @@ class ReadyRequest(google.protobuf.message.Message):
     WEIGHT_FIELD_NUMBER: builtins.int
     SIZE_BYTES_FIELD_NUMBER: builtins.int
     WAIT_MS_FIELD_NUMBER: builtins.int
+    LOCAL_MS_FIELD_NUMBER: builtins.int
     session: builtins.int
     secret: builtins.bytes
     model: builtins.int
@@ -1673,6 +1679,10 @@ class ReadyRequest(google.protobuf.message.Message):
     size_bytes: builtins.int
     """The encoded size of the worker's contribution."""
     wait_ms: builtins.int
+    local_ms: builtins.int
+    """How long the worker's local steps take. If it is set, the worker asks the round to wait for members with a live
+    lease, instead of only for the model's `grace_ms`.
+    """
     def __init__(
         self,
         *,
@@ -1686,8 +1696,11 @@ class ReadyRequest(google.protobuf.message.Message):
         weight: builtins.int = ...,
         size_bytes: builtins.int = ...,
         wait_ms: builtins.int = ...,
+        local_ms: builtins.int | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "lease_epoch", b"lease_epoch", "model", b"model", "rank", b"rank", "round", b"round", "secret", b"secret", "session", b"session", "size_bytes", b"size_bytes", "wait_ms", b"wait_ms", "weight", b"weight"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["_local_ms", b"_local_ms", "local_ms", b"local_ms"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_local_ms", b"_local_ms", "generation", b"generation", "lease_epoch", b"lease_epoch", "local_ms", b"local_ms", "model", b"model", "rank", b"rank", "round", b"round", "secret", b"secret", "session", b"session", "size_bytes", b"size_bytes", "wait_ms", b"wait_ms", "weight", b"weight"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_local_ms", b"_local_ms"]) -> typing.Literal["local_ms"] | None: ...
 
 global___ReadyRequest = ReadyRequest
 
@@ -3452,7 +3465,8 @@ global___ReleaseLockResponse = ReleaseLockResponse
 @typing.final
 class ArriveRequest(google.protobuf.message.Message):
     """`party` is 16 random bytes that identify the call. `roll` repeats the previous response's value, which proves that
-    the caller is alive.
+    the caller is alive. `job` is the ID of the newest model that the caller trains, or that model's `origin`, or else 0.
+    With `adopts`, the caller has passed this step before it had a model, and only reports its job.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -3464,6 +3478,8 @@ class ArriveRequest(google.protobuf.message.Message):
     CLIENT_FIELD_NUMBER: builtins.int
     ROLL_FIELD_NUMBER: builtins.int
     WAIT_MS_FIELD_NUMBER: builtins.int
+    JOB_FIELD_NUMBER: builtins.int
+    ADOPTS_FIELD_NUMBER: builtins.int
     name: builtins.str
     step: builtins.int
     parties: builtins.int
@@ -3471,6 +3487,8 @@ class ArriveRequest(google.protobuf.message.Message):
     client: builtins.str
     roll: builtins.int
     wait_ms: builtins.int
+    job: builtins.int
+    adopts: builtins.bool
     def __init__(
         self,
         *,
@@ -3481,8 +3499,10 @@ class ArriveRequest(google.protobuf.message.Message):
         client: builtins.str = ...,
         roll: builtins.int = ...,
         wait_ms: builtins.int = ...,
+        job: builtins.int = ...,
+        adopts: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["client", b"client", "name", b"name", "parties", b"parties", "party", b"party", "roll", b"roll", "step", b"step", "wait_ms", b"wait_ms"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["adopts", b"adopts", "client", b"client", "job", b"job", "name", b"name", "parties", b"parties", "party", b"party", "roll", b"roll", "step", b"step", "wait_ms", b"wait_ms"]) -> None: ...
 
 global___ArriveRequest = ArriveRequest
 
@@ -3685,22 +3705,35 @@ global___RaiseLockToken = RaiseLockToken
 
 @typing.final
 class PassBarrier(google.protobuf.message.Message):
+    """`job` is the highest job of the parties, and `roll` the value that they repeated. With `starts_over`, the command
+    replaces the record of an earlier job.
+    """
+
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     NAME_FIELD_NUMBER: builtins.int
     STEP_FIELD_NUMBER: builtins.int
     PARTIES_FIELD_NUMBER: builtins.int
+    JOB_FIELD_NUMBER: builtins.int
+    ROLL_FIELD_NUMBER: builtins.int
+    STARTS_OVER_FIELD_NUMBER: builtins.int
     name: builtins.str
     step: builtins.int
     parties: builtins.int
+    job: builtins.int
+    roll: builtins.int
+    starts_over: builtins.bool
     def __init__(
         self,
         *,
         name: builtins.str = ...,
         step: builtins.int = ...,
         parties: builtins.int = ...,
+        job: builtins.int = ...,
+        roll: builtins.int = ...,
+        starts_over: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "parties", b"parties", "step", b"step"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["job", b"job", "name", b"name", "parties", b"parties", "roll", b"roll", "starts_over", b"starts_over", "step", b"step"]) -> None: ...
 
 global___PassBarrier = PassBarrier
 
@@ -5920,7 +5953,8 @@ class CreateShard(google.protobuf.message.Message):
     """---- small log commands, which clients never send. Updates and initial values use a fixed binary header instead.
     A model with tables has a shard in each of `parts` groups, and such a shard may have no blocks. This shard holds part
     number `part` of every table.
-    `revised` is set only in snapshots, and means that a ReviseTables command has been applied.
+    `revised` is set only in snapshots, and means that a ReviseTables command has been applied. So is `omits`, which means
+    that an update has omitted a tensor, although the model has no parameter groups.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -5936,6 +5970,7 @@ class CreateShard(google.protobuf.message.Message):
     PARTS_FIELD_NUMBER: builtins.int
     REVISED_FIELD_NUMBER: builtins.int
     EDITS_FIELD_NUMBER: builtins.int
+    OMITS_FIELD_NUMBER: builtins.int
     model: builtins.int
     generation: builtins.int
     first_block: builtins.int
@@ -5945,6 +5980,7 @@ class CreateShard(google.protobuf.message.Message):
     part: builtins.int
     parts: builtins.int
     revised: builtins.bool
+    omits: builtins.bool
     @property
     def spec(self) -> global___ModelSpec: ...
     @property
@@ -5963,9 +5999,10 @@ class CreateShard(google.protobuf.message.Message):
         parts: builtins.int = ...,
         revised: builtins.bool = ...,
         edits: global___Edits | None = ...,
+        omits: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["edits", b"edits", "spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "edits", b"edits", "first_block", b"first_block", "generation", b"generation", "model", b"model", "part", b"part", "parts", b"parts", "placement_epoch", b"placement_epoch", "revised", b"revised", "spec", b"spec", "stride", b"stride"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "edits", b"edits", "first_block", b"first_block", "generation", b"generation", "model", b"model", "omits", b"omits", "part", b"part", "parts", b"parts", "placement_epoch", b"placement_epoch", "revised", b"revised", "spec", b"spec", "stride", b"stride"]) -> None: ...
 
 global___CreateShard = CreateShard
 
