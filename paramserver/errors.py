@@ -14,7 +14,8 @@ ParameterServerError
 │   ├── RankTaken
 │   ├── Gone
 │   ├── LockLost
-│   └── StepPassed
+│   ├── StepPassed
+│   └── TableFull
 ├── Unavailable
 │   └── ResourceExhausted
 ├── DeviceFailed
@@ -180,6 +181,14 @@ class StepPassed(FailedPrecondition):
     """Another worker pushed this step. The servers completed the step without this `Model` object's gradient."""
 
 
+class TableFull(FailedPrecondition):
+    """An embedding table has no room for the new keys of a step, so the step is not complete.
+
+    The `Model` object is unusable afterwards. Raise the table's `max_rows`, open the model again, and continue from the
+    step that `Model.step` reports. The parts of the model that already have that step do not apply it again.
+    """
+
+
 class Unavailable(ParameterServerError):
     """No server responds, or a Raft group has no quorum. It is safe to retry."""
 
@@ -303,5 +312,6 @@ __all__ = [
     "SessionFileError",
     "SpecMismatch",
     "StepPassed",
+    "TableFull",
     "Unavailable",
 ]

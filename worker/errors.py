@@ -22,4 +22,5 @@ from paramserver.errors import ResourceExhausted as ResourceExhausted
 from paramserver.errors import SessionFileError as SessionFileError
 from paramserver.errors import SpecMismatch as SpecMismatch
 from paramserver.errors import StepPassed as StepPassed
+from paramserver.errors import TableFull as TableFull
 from paramserver.errors import Unavailable as Unavailable

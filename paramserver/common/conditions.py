@@ -20,6 +20,8 @@ class Condition(StrEnum):
     """An earlier change of the learning rate is not in effect yet."""
     CHANGES_GONE = "CHANGES_GONE"
     """A table no longer knows which rows have changed since the requested step."""
+    TABLE_FULL = "TABLE_FULL"
+    """A table has no room for the new keys of a step."""
     RANKS_DISAGREE = "RANKS_DISAGREE"
     """Two ranks sent different settings for one step."""
     OLDER_SERVER = "OLDER_SERVER"

@@ -6097,7 +6097,8 @@ global___FenceEdits = FenceEdits
 @typing.final
 class ReviseTables(google.protobuf.message.Message):
     """Raises each table's max_rows to at least the given number. In a data group, it also switches the tables to the revised
-    rules for FTRL, admission and expiry.
+    rules for FTRL, admission and expiry. The tables at the positions `dropping` get when_full="drop". After `checks_room`,
+    a data group rejects an update that does not fit into any other table. None of these effects is ever undone.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -6105,18 +6106,25 @@ class ReviseTables(google.protobuf.message.Message):
     MODEL_FIELD_NUMBER: builtins.int
     GENERATION_FIELD_NUMBER: builtins.int
     MAX_ROWS_FIELD_NUMBER: builtins.int
+    DROPPING_FIELD_NUMBER: builtins.int
+    CHECKS_ROOM_FIELD_NUMBER: builtins.int
     model: builtins.int
     generation: builtins.int
+    checks_room: builtins.bool
     @property
     def max_rows(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @property
+    def dropping(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
     def __init__(
         self,
         *,
         model: builtins.int = ...,
         generation: builtins.int = ...,
         max_rows: collections.abc.Iterable[builtins.int] | None = ...,
+        dropping: collections.abc.Iterable[builtins.int] | None = ...,
+        checks_room: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "max_rows", b"max_rows", "model", b"model"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["checks_room", b"checks_room", "dropping", b"dropping", "generation", b"generation", "max_rows", b"max_rows", "model", b"model"]) -> None: ...
 
 global___ReviseTables = ReviseTables
 

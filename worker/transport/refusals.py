@@ -89,6 +89,8 @@ def _exception(refusal: Refusal) -> errors.ParameterServerError:
             )
         case Reason.INVALID if refusal.field == "tables" and refusal.condition == Condition.OLDER_SERVER:
             return older_server("the model needs named tables, which a server lacks: it runs an older version")
+        case Reason.CONFLICT if refusal.condition == Condition.TABLE_FULL:
+            return errors.TableFull(_cause(refusal), refusal.hint)
         case Reason.GONE:
             return errors.Gone(_cause(refusal), refusal.hint, version=refusal.version)
         case Reason.NON_FINITE:
