@@ -104,6 +104,8 @@ GUARDED_LOADS = "guarded loads"
 """The field `ModelOpened.replacement`. Until all nodes have this, only the leader checks what a load may replace."""
 OWNERS = "recorded owners"
 """The field `ModelSpec.internal`. Older servers ignore it, so it is never required."""
+FULL_TABLES = "full tables"
+"""Tables that reject an update which does not fit, and tables with `when_full="drop"`."""
 ASYNCHRONOUS = ("asp", "ssp")
 """Models in the two asynchronous modes."""
 
@@ -128,6 +130,7 @@ COMMAND_FEATURES = (
     RELAYS,
     GUARDED_LOADS,
     OWNERS,
+    FULL_TABLES,
     *ASYNCHRONOUS,
 )
 NEVER_REQUIRED = frozenset(

@@ -5954,7 +5954,7 @@ class CreateShard(google.protobuf.message.Message):
     A model with tables has a shard in each of `parts` groups, and such a shard may have no blocks. This shard holds part
     number `part` of every table.
     `revised` is set only in snapshots, and means that a ReviseTables command has been applied. So is `omits`, which means
-    that an update has omitted a tensor, although the model has no parameter groups.
+    that an update has omitted a tensor, although the model has no parameter groups, and `checks_room` (see ReviseTables).
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -5970,6 +5970,7 @@ class CreateShard(google.protobuf.message.Message):
     PARTS_FIELD_NUMBER: builtins.int
     REVISED_FIELD_NUMBER: builtins.int
     EDITS_FIELD_NUMBER: builtins.int
+    CHECKS_ROOM_FIELD_NUMBER: builtins.int
     OMITS_FIELD_NUMBER: builtins.int
     model: builtins.int
     generation: builtins.int
@@ -5980,6 +5981,7 @@ class CreateShard(google.protobuf.message.Message):
     part: builtins.int
     parts: builtins.int
     revised: builtins.bool
+    checks_room: builtins.bool
     omits: builtins.bool
     @property
     def spec(self) -> global___ModelSpec: ...
@@ -5999,10 +6001,11 @@ class CreateShard(google.protobuf.message.Message):
         parts: builtins.int = ...,
         revised: builtins.bool = ...,
         edits: global___Edits | None = ...,
+        checks_room: builtins.bool = ...,
         omits: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["edits", b"edits", "spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "edits", b"edits", "first_block", b"first_block", "generation", b"generation", "model", b"model", "omits", b"omits", "part", b"part", "parts", b"parts", "placement_epoch", b"placement_epoch", "revised", b"revised", "spec", b"spec", "stride", b"stride"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "checks_room", b"checks_room", "edits", b"edits", "first_block", b"first_block", "generation", b"generation", "model", b"model", "omits", b"omits", "part", b"part", "parts", b"parts", "placement_epoch", b"placement_epoch", "revised", b"revised", "spec", b"spec", "stride", b"stride"]) -> None: ...
 
 global___CreateShard = CreateShard
 
