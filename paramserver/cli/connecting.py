@@ -13,6 +13,9 @@ from paramserver.cli.text import SENTENCE_MAX, escape
 if TYPE_CHECKING:
     from paramserver.worker.api.client.client import Client
 
+ALLOW_STALE_ADVICE = "to accept old data without a majority, pass --allow-stale"
+UNCONFIRMED_NOTICE = "no majority of the servers has confirmed these values, so they may be old"
+
 
 @contextlib.contextmanager
 def connected(values: flags.Values, timeout_s: float | None = None) -> Iterator[Client]:
@@ -38,13 +41,18 @@ def connected_as_operator(values: flags.Values, timeout_s: float | None = None) 
 
 
 @contextlib.contextmanager
-def told() -> Iterator[None]:
-    """Convert errors of the client library into a `CommandError` with the matching exit code."""
+def told(*, offers_stale: bool = False) -> Iterator[None]:
+    """Convert errors of the client library into a `CommandError` with the matching exit code.
+
+    With `offers_stale`, the hint of a read that has timed out names --allow-stale.
+    """
     from paramserver.worker import errors
+    from paramserver.worker.types.consistency import STALE_ADVICE
 
     try:
         yield
     except errors.ParameterServerError as error:
+        hint = error.hint.replace(f"; {STALE_ADVICE}", f"; {ALLOW_STALE_ADVICE}" if offers_stale else "")
         code = codes.REFUSED
         if isinstance(error, errors.InvalidArgument | errors.NotFound):
             code = codes.USAGE
@@ -52,4 +60,4 @@ def told() -> Iterator[None]:
             code = codes.UNREACHABLE
         elif isinstance(error, errors.CheckpointError):
             code = codes.CHECK_FAILED
-        raise CommandError(escape(error.cause, SENTENCE_MAX), escape(error.hint, SENTENCE_MAX), code=code) from None
+        raise CommandError(escape(error.cause, SENTENCE_MAX), escape(hint, SENTENCE_MAX), code=code) from None

@@ -139,7 +139,7 @@ class VersionFollower:
     def _start_unconfirmed(self, subscriber: Subscriber) -> None:
         """Load a first version that needs no majority. Its age is unknown until a confirmed version follows."""
         try:
-            weights = subscriber._pull_from_any_replica()
+            weights, _ = subscriber._pull_from_any_replica()
         except (NotFound, FailedPrecondition, InvalidArgument):
             return  # The name is not that of one trained model, or not yet.
         self._fresh_s, self._pull_failed = -math.inf, ""

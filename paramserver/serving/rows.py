@@ -27,7 +27,7 @@ from paramserver.worker.errors import (
     Unavailable,
 )
 from paramserver.worker.publish.table_following import RowsGone
-from paramserver.worker.types.consistency import LINEARIZABLE
+from paramserver.worker.types.consistency import ALLOW_STALE, LINEARIZABLE
 
 log = logging.getLogger(__name__)
 
@@ -44,7 +44,7 @@ class RowAccess:
         self.outage = ""
         """Why rows cannot be read now, or an empty string."""
         self._patience_s = min(PATIENCE_S, timeout_s)
-        self._consistency = None if allow_stale else LINEARIZABLE
+        self._consistency = ALLOW_STALE if allow_stale else LINEARIZABLE
         self._clock = clock
         self._model: Model | None = None
         self._confirmed_s = -math.inf

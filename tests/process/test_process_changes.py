@@ -76,7 +76,10 @@ def test_commands_report_existing_rows_and_take_negative_numbers(cluster, client
     for words, expected in (
         ("write --keys -5,7 --rows -0.5,2;1,1", {"wrote": 2}),
         ("delete --keys -6,7", {"deleted": 1}),
-        ("read --keys -5,7", {"keys": [-5, 7], "rows": [[-0.5, 2], [0, 0]], "stored": [True, False]}),
+        (
+            "read --keys -5,7",
+            {"keys": [-5, 7], "rows": [[-0.5, 2], [0, 0]], "stored": [True, False], "confirmed": True},
+        ),
     ):
         verb, *flags = words.split()
         assert cli.main(["table", verb, name, "user", *flags, "--json", "--servers", cluster.endpoints]) == 0

@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver.errors import DeadlineExceeded
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.pull import puller
 from tests.process.raw_client import caught_up
@@ -31,8 +32,8 @@ def versions_read(client, name):
 
 @pytest.mark.parametrize("mode", MODES.values(), ids=MODES)
 @pytest.mark.rotating(1)
-def test_default_read_is_current_with_quorum_and_stale_without(mode, monkeypatch):
-    """Reads return the newest version although one replica is isolated. Once only it remains, they return version 0."""
+def test_default_read_is_current_with_quorum_and_fails_without(mode, monkeypatch):
+    """Reads return the newest version although one replica is isolated. Once only it remains, they need ALLOW_STALE."""
     monkeypatch.setattr(puller, "SILENCE_S", 60.0)  # A busy machine must not look like a lost quorum.
     options = ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "1", "--prefer-after-ms", "0"))
     with (
@@ -55,5 +56,7 @@ def test_default_read_is_current_with_quorum_and_stale_without(mode, monkeypatch
         model.close()
         for node in cluster.addresses.keys() - {behind}:
             cluster.kill(node)
-        assert reader.pull().version == 0
-        assert reader.tables["ids"].lookup([7]).tolist() == [[0]]
+        with pytest.raises(DeadlineExceeded, match="ALLOW_STALE"):
+            reader.tables["ids"].lookup([7], timeout=1)
+        assert reader.pull(consistency=paramserver.ALLOW_STALE).version == 0
+        assert reader.tables["ids"].lookup([7], consistency=paramserver.ALLOW_STALE).tolist() == [[0]]

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import sys
 
 import pytest
 
 import paramserver
 import paramserver.aio
+from paramserver.cli import codes, main
 from paramserver.errors import DeadlineExceeded
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
 from paramserver.processes.ports import ReservedPorts
@@ -26,10 +28,10 @@ def staleness(port: int) -> str:
 
 async def pull_in_asyncio(endpoints: str) -> list[float]:
     async with paramserver.aio.connect(endpoints) as client:
-        return (await (await client.model("m")).pull())["w"].tolist()
+        return (await (await client.model("m", consistency=paramserver.ALLOW_STALE)).pull())["w"].tolist()
 
 
-def test_readers_and_serve_outlive_the_majority(tmp_path):
+def test_readers_and_serve_outlive_the_majority(tmp_path, capsys):
     """New readers open the model on the survivor. One `serve` fails its requests, and one starts with --allow-stale."""
     (tmp_path / "rows.py").write_text(PREDICTOR)
     with Cluster(options=ServerOptions(flags=SMALL.flags)) as cluster, ReservedPorts(2) as ports:
@@ -57,13 +59,19 @@ def test_readers_and_serve_outlive_the_majority(tmp_path):
         status, cause = post_predict(strict, "[1]")
         assert (status, "--allow-stale" in cause, get_text(strict, "/readyz")[0]) == (503, True, 503)
         with paramserver.connect(cluster.endpoints) as client:
-            reader = client.model("m")
+            reader = client.model("m", consistency=paramserver.ALLOW_STALE)
             assert first_column(reader, [1]) == [-1]
             with pytest.raises(DeadlineExceeded):
                 first_column(reader, [1], consistency=paramserver.LINEARIZABLE, timeout=0.2)
             with pytest.raises(DeadlineExceeded):  # The survivor cannot prove that a model does not exist.
-                client.model("other", timeout=0.5)
+                client.model("other", consistency=paramserver.ALLOW_STALE, timeout=0.5)
         assert asyncio.run(pull_in_asyncio(cluster.endpoints)) == [0, 0, 0]
+        read = ["table", "read", "m", "ids", "--keys", "1", "--json", "--servers", cluster.endpoints]
+        assert main([*read, "--allow-stale"]) == codes.OK
+        printed = json.loads(capsys.readouterr().out)
+        assert (printed["rows"][0][0], printed["stored"], printed["confirmed"]) == (-1, None, False)
+        assert main([*read, "--timeout", "2"]) == codes.UNREACHABLE
+        assert "pass --allow-stale" in "".join(capsys.readouterr())
 
         cluster.start_server(1)
         wait_for(lambda: post_predict(strict, "[1]")[0] == 200, "the end of the outage", 60)

@@ -210,6 +210,7 @@ class Client:
         initial_rows: InitialRows | None = None,
         local_update: bool = False,
         change: Change | Sequence[Change] | None = None,
+        consistency: Consistency | None = None,
     ) -> Model:
         """Open or create a model with tensors of the given shapes, and claim a rank.
 
@@ -243,6 +244,7 @@ class Client:
             initial_rows,
             local_update,
             change,
+            consistency,
         )
         return Model(await settled(opening))
 

@@ -1,6 +1,6 @@
 """Finds a model for a reader even if the metadata group (group 0) has no majority.
 
-A handle without a rank can read unconfirmed weights and rows, so it must not need a confirmed description. An outdated
+A handle with `ALLOW_STALE` reads unconfirmed weights and rows, so it must not need a confirmed description. An outdated
 description cannot produce wrong values: every read names the model's id, which is never reused.
 """
 

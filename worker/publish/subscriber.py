@@ -42,7 +42,7 @@ from paramserver.worker.publish.version_reader import LOOK_S, LOOK_S_MAX, NOTHIN
 from paramserver.worker.publish.weights import Weights
 from paramserver.worker.push.gradients import Norms
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX, DefaultLimit
-from paramserver.worker.types.consistency import LINEARIZABLE, NEWEST
+from paramserver.worker.types.consistency import ALLOW_STALE, LINEARIZABLE, Consistency
 from paramserver.worker.types.spec import check_name, check_no_tables
 
 if TYPE_CHECKING:
@@ -287,22 +287,25 @@ class Subscriber:
         weights._edits = edits
         return weights
 
-    def _pull_from_any_replica(self) -> Weights:
+    def _pull_from_any_replica(self, timeout: float | None = None) -> tuple[Weights, bool]:
         """Return a step of a trained model, with caches of its tables, even if the cluster has no majority.
 
-        The step may be old, so it does not count as seen. It raises the errors of `Client.model` and `Model.pull`.
+        The second result is whether the step was confirmed. It may be old, so it does not count as seen. The call
+        raises the errors of `Client.model` and `Model.pull`.
         """
 
         def start(model: Model) -> Future[Any]:
-            return model.pull_later() if model.spec.tensors else start_version(model, -1, timeout_s, NEWEST)
+            if model.spec.tensors:
+                return model.pull_later(consistency=ALLOW_STALE, timeout=timeout)
+            return start_version(model, -1, timeout_s, ALLOW_STALE)
 
-        timeout_s = self._calls.timeout_s
-        tensors, described = self._result(self._of_model(self.name, start, self._end(None)))
+        timeout_s = timeout or self._calls.timeout_s
+        tensors, described = self._result(self._of_model(self.name, start, self._end(timeout), ALLOW_STALE))
         weights = self._core.trained([(tensors, described)])
         if described.spec.tables:
             reading = self._tables.start(self._trained[self.name], tensors, timeout_s, edited=False)
             weights.tables._add(self._calls.result(reading)[1])
-        return weights
+        return weights, tensors.confirmed
 
     def _edits(self, end: float) -> Waiting[int]:
         if len(self._core.models) > 1 or ((model := self._trained.get(self.name)) and not model.spec.tables):
@@ -351,15 +354,21 @@ class Subscriber:
             found.append((yield from self._of_model(name, start, end)))
         return found[0][1].generation, min(tensors.version for tensors, _ in found)
 
-    def _of_model(self, name: str, start: Callable[[Model], Future[T]], end: float) -> Waiting[tuple[T, Description]]:
-        """Open the model if necessary, and run `start(model)`. Return the result and the model's description."""
+    def _of_model(
+        self, name: str, start: Callable[[Model], Future[T]], end: float, opening: Consistency | None = None
+    ) -> Waiting[tuple[T, Description]]:
+        """Open the model if necessary, and run `start(model)`. Return the result and the model's description.
+
+        The consistency `opening` applies to no read, because later versions that use the same handle must be current.
+        """
         while True:
             try:
                 if name not in self._trained:
                     left = max(0.001, end - time.monotonic())
                     self._trained[name] = yield self._client._start_model(
-                        name, None, {}, None, None, "fp32", "fp32", Norms(), (), left
+                        name, None, {}, None, None, "fp32", "fp32", Norms(), (), left, consistency=opening
                     )
+                    self._trained[name]._handle.consistency = None
                 model = self._trained[name]
                 result = yield start(model)
                 if not _has_followed(model):

@@ -8,21 +8,16 @@ generation, whose handles start without floors.
 
 from __future__ import annotations
 
-import logging
 import math
 import threading
 from collections.abc import Callable
 
-from paramserver.worker.types.consistency import ANY, NEWEST, UNKNOWN_AGE_MS, Consistency
-
-log = logging.getLogger("paramserver")
+from paramserver.worker.types.consistency import ALLOW_STALE, ANY, UNKNOWN_AGE_MS, Consistency
 
 RECENT_S = 2.0
 """A reader that accepts any committed state still tries to confirm it this often. Otherwise, it could begin or stay at
 a replica that is replaying its log, or was cut off, although a current replica is reachable.
 """
-WARNING_S = 60.0
-"""The shortest time between two warnings about unconfirmed reads."""
 
 
 class Floors:
@@ -37,7 +32,7 @@ class Floors:
         """The results of `of_parts` since a floor last rose."""
         self._current_s: dict[int, float] = {}
         """For each block, a time at which its floor included every acknowledged update."""
-        self._tried_s = self._result_s = self._warned_s = -math.inf
+        self._tried_s = self._result_s = -math.inf
 
     def note(self, block: int, version: int, edits: int = 0, current_s: float | None = None) -> None:
         """Raise a floor to a state that was read. `current_s` is when that state was current, if it was confirmed."""
@@ -79,19 +74,12 @@ class Floors:
         if now_s - min(self._tried_s, self._result_s) < RECENT_S:
             return ANY
         self._tried_s = now_s
-        return NEWEST
+        return ALLOW_STALE
 
     def note_result(self, now_s: float) -> None:
         """Record that a read has succeeded with the consistency that it wanted."""
         self._result_s = now_s
 
-    def note_unconfirmed(self, model: str) -> None:
+    def note_unconfirmed(self) -> None:
         """Record that a read has continued without a confirmation. Every read then tries to get one again."""
-        now_s, self._result_s = self._now_s(), -math.inf
-        if now_s - self._warned_s >= WARNING_S:
-            self._warned_s = now_s
-            log.warning(
-                "no replica can confirm that its state of model %r is current, so reads return the newest state that "
-                "is reachable; check the servers with `paramserver status`",
-                model,
-            )
+        self._result_s = -math.inf

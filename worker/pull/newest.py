@@ -14,7 +14,7 @@ from paramserver.worker.concurrency.tasks import first_of
 from paramserver.worker.errors import Gone
 from paramserver.worker.pull.destination import HeldBlocks
 from paramserver.worker.pull.puller import PulledBlock, Puller, PullTarget
-from paramserver.worker.types.consistency import ANY, NEWEST
+from paramserver.worker.types.consistency import Consistency
 
 STALL_S = 2.0
 """If a partly applied step makes no progress for this long, the reader gets the last complete version."""
@@ -29,17 +29,19 @@ class NewestPuller:
         """If the last pull found a stalled step, the version that the step was producing. Otherwise 0."""
 
     async def pull(
-        self, target: Values | HeldBlocks, least: int, newer_than: int | None, blocks: Collection[int] | None
+        self,
+        target: Values | HeldBlocks,
+        least: int,
+        consistency: Consistency,
+        newer_than: int | None,
+        blocks: Collection[int] | None,
     ) -> dict[int, PulledBlock] | None:
         """Fill `target` with one version, at least `least`. Return None if there is none above `newer_than`."""
         if self._unfinished and newer_than is not None:
             # The last step stalled. Check the versions first. Otherwise, every poll would again download the blocks
             # that this step has already updated.
-            if min((await self._puller.versions(blocks)).values()) <= newer_than:
+            if min((await self._puller.versions(blocks, consistency)).values()) <= newer_than:
                 return None
-        # A call with `newer_than` is a poll. It accepts whatever version a replica has, because confirming that the
-        # version is the newest would cost a round of Raft heartbeats.
-        consistency = NEWEST if newer_than is None else ANY
         while True:
             got = await self._puller.pull(PullTarget(None, least, consistency, newer_than), target, blocks)
             if not any(one.fresh for one in got.values()):

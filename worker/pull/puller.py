@@ -134,6 +134,8 @@ class PulledBlock(NamedTuple):
     clocks: tuple[int, ...] = ()
     confirmed: bool = True
     """False if the read wanted a confirmation and continued without one."""
+    source: str = ""
+    """The address of the server that sent the block."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -420,7 +422,7 @@ class Puller:
                     fresh = self._take(frame, missing, want, order.target)
                     age_ms = self._note(frame.block, frame, want, began_s) if fresh else frame.age_ms
                     order.got[frame.block] = PulledBlock(
-                        frame.version, age_ms, fresh, frame.scalars, frame.clocks, not want.unconfirmed
+                        frame.version, age_ms, fresh, frame.scalars, frame.clocks, not want.unconfirmed, address
                     )
                     arrived = self._layout.block_bytes(frame.block)
                     outstanding -= arrived

@@ -41,7 +41,7 @@ from paramserver.worker.tables.applied_rows import AppliedRows
 from paramserver.worker.tables.gradient import Payloads, RowGradient
 from paramserver.worker.tables.lookup import LookupResult
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX, Budget
-from paramserver.worker.types.consistency import ANY, NEWEST, Consistency
+from paramserver.worker.types.consistency import ANY, LINEARIZABLE, Consistency
 
 
 class AsyncGroupStep(GroupStep):
@@ -260,6 +260,8 @@ class AsyncEngine(Engine):
         if self._flight is not None and self.in_flight and self._flight.control.rows is not None:
             await self.wait(Budget(TIMEOUT_S_MAX, "push"))  # The pull's own timeout ends this wait.
         least = max(min_version or 0, self._seen)
+        if self.rank is None and min_version is None and consistency is ANY:
+            consistency = LINEARIZABLE
         if if_newer_than is not None:
             # Ask the replicas whether a newer version exists, unless this handle has already seen one. A lagging
             # replica could wrongly deny a version that the handle has seen.
@@ -267,8 +269,6 @@ class AsyncEngine(Engine):
             if not known and min((await self._puller.versions(blocks, consistency)).values()) <= if_newer_than:
                 return None
             least = max(least, if_newer_than + 1)
-        elif self.rank is None and min_version is None and consistency is ANY:
-            consistency = NEWEST
         elif self.rank is None and consistency is ANY:
             consistency = self._puller.floors.instead_of_any()
         got = await self._puller.pull(self._want(self.step, least, consistency), tensors.flat, blocks)

@@ -59,10 +59,10 @@ from paramserver.worker.tables.prepared_lookups import PreparedRowReader
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.refusals import to_error
 from paramserver.worker.transport.retry import TRANSFERRED, Budget
-from paramserver.worker.types.consistency import ANY, LINEARIZABLE, NEWEST, Consistency
+from paramserver.worker.types.consistency import ANY, LINEARIZABLE, Consistency
 
 T = TypeVar("T")
-_NEWEST_ROWS = PullTarget(consistency=NEWEST)
+_NEWEST_ROWS = PullTarget(consistency=LINEARIZABLE)
 
 
 class Engine:
@@ -629,16 +629,18 @@ class Engine:
         least that new. Blocks may then differ by one version, or by more if training is faster than the pull.
 
         By default all blocks have the same version. If the handle has a rank, that version equals the rank's step.
-        Otherwise, it is the newest version that all blocks have.
+        Otherwise, it is the newest version that all blocks have, which is also what `ALLOW_STALE` tries to read.
 
         If no block is newer than `if_newer_than`, write nothing and return None.
         """
         self.check()
+        wants_newest = version is None and min_version is None and (consistency is ANY or consistency.optional)
+        if wants_newest and self._lease is None:
+            level = LINEARIZABLE if consistency is ANY else consistency
+            return await self._pull_newest(tensors, level, if_newer_than, blocks)
         if consistency is not ANY:
             min_version = min_version or 0
         if version is None and min_version is None:
-            if self._lease is None:
-                return await self._pull_newest(tensors, if_newer_than, blocks)
             if if_newer_than is not None and self.step <= if_newer_than:
                 return None
             if self._elastic and not self.in_flight:
@@ -658,7 +660,7 @@ class Engine:
         if found is not None and found.confirmed:
             self._puller.floors.note_result(asyncio.get_running_loop().time())
         elif found is not None:
-            self._puller.floors.note_unconfirmed(self.model.spec.name)
+            self._puller.floors.note_unconfirmed()
         return found
 
     async def block_states(self) -> dict[int, PulledBlock]:
@@ -725,9 +727,10 @@ class Engine:
                 self.step = self._seen = await self._rejoin(self.step)
 
     async def _pull_newest(
-        self, tensors: Arrived, newer_than: int | None, blocks: Collection[int] | None
+        self, tensors: Arrived, consistency: Consistency, newer_than: int | None, blocks: Collection[int] | None
     ) -> Arrived | None:
-        got = await self._newest.pull(tensors.flat, max(self._seen, self._seen_in_part), newer_than, blocks)
+        least = max(self._seen, self._seen_in_part)
+        got = await self._newest.pull(tensors.flat, least, consistency, newer_than, blocks)
         if got is None:
             return None
         self._seen = max(self._seen, max(got.values()).version)

@@ -154,7 +154,7 @@ class RowReader(Puller):
             for part in range(self._model().parts):  # A later lookup of other keys must not have a lower version.
                 floors.note(part, version)
         if want.unconfirmed:
-            floors.note_unconfirmed(self._model().spec.name)
+            floors.note_unconfirmed()
         else:
             floors.note_result(began_s)
         return LookupResult(rows, version, age_ms, not want.unconfirmed)

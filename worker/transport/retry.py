@@ -100,6 +100,7 @@ class Budget:
         "_log_s",
         "_progress_s",
         "_what",
+        "advice",
         "groups",
         "recovery",
         "renews",
@@ -115,6 +116,8 @@ class Budget:
         self.recovery: Recovery | None = None
         self.groups: Collection[int] | None = None
         """The groups whose recovery brings this call nearer to its end, or None if it may need any group."""
+        self.advice = ""
+        """What else the caller can do after a timeout. It ends the error's hint."""
         self._began_s = self._progress_s = self._log_s = clock()
         self._done = 0
 
@@ -181,7 +184,8 @@ class Budget:
         if self.recovery is not None and (diagnosis := self.recovery.diagnosis()) not in why:
             why = f"{why}; {diagnosis}" if why else diagnosis
         since = " of its last progress" * (self._deadline_s > self._began_s + self.timeout_s)
-        return DeadlineExceeded(f"{self._what} was not done within {self.timeout_s:g} s{since}", _hint(why), why=why)
+        hint = f"{_hint(why)}; {self.advice}" if self.advice else _hint(why)
+        return DeadlineExceeded(f"{self._what} was not done within {self.timeout_s:g} s{since}", hint, why=why)
 
     def check(self, why: str = "") -> None:
         """Raise DeadlineExceeded once the budget is used up."""

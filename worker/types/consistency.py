@@ -1,6 +1,6 @@
 """The consistency levels, which set how recent the weights must be when a pull names no exact version.
 
-model.pull(consistency=paramserver.LINEARIZABLE)
+model.pull(consistency=paramserver.ALLOW_STALE)
 model.pull(consistency=paramserver.bounded(250))
 """
 
@@ -18,7 +18,7 @@ UNKNOWN_AGE_MS = 2**53 - 1
 
 @dataclass(frozen=True, slots=True)
 class Consistency:
-    """A consistency level for reads. Use `LINEARIZABLE` or `bounded` instead of creating this class directly.
+    """A consistency level for reads. Use `LINEARIZABLE`, `bounded` or `ALLOW_STALE` instead of this class.
 
     Attributes:
         linearizable: Whether the read must include every update that was acknowledged before the call.
@@ -35,7 +35,7 @@ ANY = Consistency()
 LINEARIZABLE = Consistency(linearizable=True)
 """A consistency level at which each block includes every update that was acknowledged before the call.
 
-It costs one round of heartbeats and needs a quorum.
+It costs one round of heartbeats and needs a quorum. A handle without a rank has this guarantee by default.
 """
 ALLOW_STALE = Consistency(linearizable=True, optional=True)
 """A consistency level that accepts old data, so that reads continue without a majority of the servers.
@@ -44,11 +44,10 @@ The read is linearizable if a replica can confirm that it is current. Otherwise,
 advanced replica that is reachable, and the result's `confirmed` is False. A handle never returns an older state than it
 has returned before.
 """
-NEWEST = Consistency(linearizable=True, optional=True)
-"""The default for a handle without a rank (R7 newest-reads).
-
-The read is linearizable if a replica can confirm that it is up to date. Otherwise it returns any committed state.
-"""
+STALE_ADVICE = (
+    "to accept old data without a majority, pass consistency=paramserver.ALLOW_STALE to Client.model, pull or lookup"
+)
+"""Part of the hint of a default read that has timed out (R7 newest-reads)."""
 
 
 def bounded(age_ms: int) -> Consistency:
@@ -67,3 +66,9 @@ def bounded(age_ms: int) -> Consistency:
     if isinstance(age_ms, bool) or not isinstance(age_ms, int) or not 0 < age_ms <= BOUNDED_MS_MAX:
         raise InvalidArgument(f"bounded: age_ms {age_ms!r}", f"expected a whole number from 1 to {BOUNDED_MS_MAX}")
     return Consistency(bounded_ms=age_ms)
+
+
+def check_consistency(consistency: object) -> None:
+    """Raise InvalidArgument unless the argument is a consistency level."""
+    if not isinstance(consistency, Consistency):
+        raise InvalidArgument(f"consistency {consistency!r}", "expected LINEARIZABLE, bounded(age_ms) or ALLOW_STALE")

@@ -56,7 +56,7 @@ class Tensors(dict[str, Array]):
         It is also set, and never 0, if `confirmed` is False.
         """
         self.confirmed = True
-        """False if no replica could confirm that it is current, so that the weights may be old."""
+        """False if the weights may be old, because no replica could confirm them. See `ALLOW_STALE`."""
 
     def digest(self) -> str:
         """Return the hexadecimal xxh3-128 hash of the values, to check that weights are bit-identical."""

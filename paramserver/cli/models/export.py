@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 from paramserver.cli import codes, flags
 from paramserver.cli.changes import JSON
 from paramserver.cli.codes import CommandError, UsageProblems
-from paramserver.cli.connecting import told
+from paramserver.cli.connecting import UNCONFIRMED_NOTICE, told
 from paramserver.cli.flags import Flag
 from paramserver.cli.models import runs
 from paramserver.cli.models.models import SOME, TIMEOUT, say
@@ -49,6 +49,7 @@ FLAGS = (
          metavar="PATTERN,...", repeats=True),
     Flag("--version", "the step or published version; waits if it is in the future (default: the newest)",
          flags.integer(0, 2**62 - 1), metavar="VERSION"),
+    Flag("--allow-stale", "if a data group has no majority, export the weights of any replica instead of failing"),
     runs.STORAGE,
     TIMEOUT,
     JSON,
@@ -75,7 +76,16 @@ def _pull(values: flags.Values, client: Client, how: Compression) -> tuple[Weigh
     specs = [spec for part in fragments for spec in part.spec.tensors]
     buffers = {one for spec in specs if spec.buffer for one in names_of(spec)}
     tied = None if model.spec.mode is Mode.PUBLISHED else [names_of(spec) for spec in specs]
-    weights = Subscriber(client, name, copy_tables=True).pull(version=values["version"], timeout=values["timeout"])
+    # Tables, fragments and published weights need a majority in any case, and an exact version is never stale.
+    is_plain = len(fragments) == 1 and not model.spec.tables and model.spec.mode is not Mode.PUBLISHED
+    may_be_stale, subscriber = is_plain and values["version"] is None, Subscriber(client, name, copy_tables=True)
+    if may_be_stale and values["allow_stale"]:
+        weights, confirmed = subscriber._pull_from_any_replica(values["timeout"])
+        if not confirmed:
+            say(UNCONFIRMED_NOTICE)
+    else:
+        with told(offers_stale=may_be_stale):
+            weights = subscriber.pull(version=values["version"], timeout=values["timeout"])
     return weights, replace(how, buffers=buffers, tied=tied)
 
 

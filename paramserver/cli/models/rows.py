@@ -11,13 +11,14 @@ from typing import TYPE_CHECKING, Any
 from paramserver.cli import codes, flags
 from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, SERVERS, Verb
 from paramserver.cli.codes import CommandError
-from paramserver.cli.connecting import connected
+from paramserver.cli.connecting import UNCONFIRMED_NOTICE, connected, told
 from paramserver.cli.flags import Flag
 from paramserver.cli.models.models import MODEL, SOME, TIMEOUT
 from paramserver.cli.text import SENTENCE_MAX, escape
 from paramserver.common.listing import listed
 
 if TYPE_CHECKING:
+    from paramserver.worker.api.model.model import Model
     from paramserver.worker.api.model.tables import Table
 
 
@@ -37,11 +38,14 @@ def _rows(text: str) -> list[list[float]]:
 @contextlib.contextmanager
 def _table(values: flags.Values) -> Iterator[Table]:
     with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client:
-        try:
-            table = client.model(values["MODEL"]).tables[values["TABLE"]]
-        except KeyError as error:
-            raise CommandError(escape(error.args[0], SENTENCE_MAX), code=codes.USAGE) from None
-        yield table
+        yield _table_of(client.model(values["MODEL"]), values)
+
+
+def _table_of(model: Model, values: flags.Values) -> Table:
+    try:
+        return model.tables[values["TABLE"]]
+    except KeyError as error:
+        raise CommandError(escape(error.args[0], SENTENCE_MAX), code=codes.USAGE) from None
 
 
 def _done(values: flags.Values, what: str, count: int | None) -> int:
@@ -52,14 +56,22 @@ def _done(values: flags.Values, what: str, count: int | None) -> int:
 
 def _read(values: flags.Values) -> int:
     from paramserver.errors import FailedPrecondition
+    from paramserver.worker.types.consistency import ALLOW_STALE
 
     keys, stored = values["keys"], None
-    with _table(values) as table:
-        rows = table.lookup(keys, timeout=values["timeout"]).tolist()
-        with contextlib.suppress(FailedPrecondition):  # Older servers cannot tell.
-            stored = table.contains(keys, timeout=values["timeout"]).tolist()
+    with connected(values, min(values["timeout"], ASK_TIMEOUT_S)) as client, told(offers_stale=True):
+        model = client.model(values["MODEL"], consistency=ALLOW_STALE if values["allow_stale"] else None)
+        table = _table_of(model, values)
+        found = model.tables.lookup({table.name: keys}, timeout=values["timeout"])
+        if found.confirmed:  # Only a leader reports which keys have a row.
+            with contextlib.suppress(FailedPrecondition):  # Older servers cannot tell.
+                stored = table.contains(keys, timeout=values["timeout"]).tolist()
+    rows = found[table.name].tolist()
     lines = (f"{key}\t{','.join(f'{one:.9g}' for one in row)}" for key, row in zip(keys, rows, strict=True))
-    print(json.dumps({"keys": keys, "rows": rows, "stored": stored}) if values["json"] else "\n".join(lines))
+    result = {"keys": keys, "rows": rows, "stored": stored, "confirmed": found.confirmed}
+    print(json.dumps(result) if values["json"] else "\n".join(lines))
+    if not values["json"] and not found.confirmed:
+        print(UNCONFIRMED_NOTICE, file=sys.stderr)
     if not values["json"] and (absent := [key for key, has in zip(keys, stored or (), strict=False) if not has]):
         print(f"keys without a row, shown with their initial values: {listed(absent, ', ')}", file=sys.stderr)
     return codes.OK
@@ -96,6 +108,7 @@ KEYS = Flag("--keys", "the keys, separated by commas", _keys, metavar="KEYS", re
 ROWS = Flag("--rows", "one row per key, such as '0.1,0.2;0.3,0.4'", _rows, metavar="ROWS")
 FILE = Flag("--file", "read them from a CSV file, or a Parquet file or directory", flags.path, metavar="PATH")
 COLUMN = Flag("--key-column", "the file's column of keys, if several could hold them", str, metavar="NAME")
+STALE = Flag("--allow-stale", "without a majority of the servers, print the rows of any replica instead of failing")
 PATH = Flag("PATH", "the Parquet file to write", flags.path, metavar="PATH", required=True)
 
 
@@ -105,7 +118,12 @@ def _verb(name: str, description: str, example: str, work: Callable[[flags.Value
 
 
 READ = _verb(
-    "read", "Print rows. A key without a row has its initial value.", "--keys 7,8", _read, KEYS._replace(required=True)
+    "read",
+    "Print rows. A key without a row has its initial value.",
+    "--keys 7,8",
+    _read,
+    KEYS._replace(required=True),
+    STALE,
 )
 WRITE = _verb(
     "write",

@@ -10,6 +10,8 @@ import pytest
 import paramserver
 from paramserver.errors import DeadlineExceeded
 from paramserver.lab.simulation.unattended.programs import sleep
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.worker.cluster.awaited_ranks import AwaitedRanks
 from tests.process.every_group import divide_all_tables
 from tests.sampling import sample
 from tests.simulation.api.cluster import SimulatedCluster
@@ -21,6 +23,7 @@ LIMIT_MS = 300
 MODES = {"asp": paramserver.asp(), "bsp": paramserver.bsp()}
 OPTIONS = {
     "default": {},
+    "stale": {"consistency": paramserver.ALLOW_STALE},
     "any": {"min_version": 0},
     "bounded": {"consistency": paramserver.bounded(LIMIT_MS)},
     "linearizable": {"consistency": paramserver.LINEARIZABLE},
@@ -87,7 +90,7 @@ def read_until(stopped, counter, handle, read, kind):
             found, counts, gone = read(handle, timeout=0.5, **OPTIONS[kind])
             assert (counts >= counts_before).all(), f"{kind} {read.__name__} went back to {counts}"
             assert (gone >= gone_before).all(), f"{kind} {read.__name__} returned a row that it saw deleted"
-            assert found.confirmed or (found.age_ms > 0 and kind in ("default", "any"))
+            assert found.confirmed or (found.age_ms > 0 and kind in ("stale", "any"))
             assert kind != "bounded" or found.age_ms <= LIMIT_MS
             if kind != "any" or not found.confirmed:
                 is_current = found.confirmed and kind != "bounded"
@@ -164,13 +167,67 @@ def test_a_handle_fails_instead_of_going_back(cluster, read, write):
         _, counts, gone = read(handle)
         for machine in others:
             machine.kill("the test")
-        found, old_counts, old_gone = read(newcomer)
+        found, old_counts, old_gone = read(newcomer, **OPTIONS["stale"])
         assert (found.confirmed, old_counts.any(), old_gone.any()) == (False, False, False)
         assert found.age_ms > 0
         if counts.any() or gone.any():
-            for options in ({}, {"min_version": 0}):
+            for options in (OPTIONS["stale"], OPTIONS["any"]):
                 with pytest.raises(DeadlineExceeded):
                     read(handle, timeout=3, **options)
+
+
+DEFAULT_READS = {
+    "pull": lambda handle, **options: handle.pull(**options)["w"][0],
+    "poll": lambda handle, **options: handle.pull(if_newer_than=0, **options)["w"][0],
+    "lookup": lambda handle, **options: handle.tables["t"].lookup(KEYS, **options).min(),
+    "lookup_later": lambda handle, **options: handle.tables["t"].lookup_later(KEYS, **options).result().min(),
+}
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_a_default_read_fails_without_a_majority(cluster, mode):
+    """Only a replica that has missed a push responds."""
+    counter, handle = Counter(cluster, mode), cluster.connect().model("counts")
+    behind, *others = cluster.machines
+    with cluster.cut_off([behind]):
+        counter.push()
+        for machine in others:
+            machine.kill("the test")
+        for read in DEFAULT_READS.values():
+            with pytest.raises(DeadlineExceeded, match=r"paramserver\.ALLOW_STALE"):
+                read(handle, timeout=5)
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_a_default_read_waits_for_an_election(cluster, mode):
+    """Each server in turn dies just after a push. The followers may not know yet that the push is committed."""
+    counter = Counter(cluster, mode)
+    handles = [cluster.connect().model("counts") for _ in DEFAULT_READS]
+    for machine in cluster.machines:
+        counter.push()
+        machine.kill("the test")
+        counts = cluster.together(lambda read, handle: read(handle), DEFAULT_READS.values(), handles)
+        assert set(counts) == {counter.model.step}
+        machine.start()
+        sleep(3)
+
+
+def test_row_counts_need_a_report_of_the_replica_that_was_confirmed(cluster, monkeypatch):
+    """At first, only a replica that has missed a deletion responds to requests for its status."""
+    counter, handle = Counter(cluster), cluster.connect().model("counts")
+    behind, status = cluster.machines[0], AwaitedRanks.status
+
+    async def only_of_laggard(self, address):
+        is_silent = address != handle._engine.servers[0] and counter.now_s() < until_s
+        return pb.NodeStatus() if is_silent else await status(self, address)
+
+    sleep(1)
+    with cluster.cut_off([behind]):
+        counter.delete()
+        sleep(2)
+        until_s = counter.now_s() + 3
+        monkeypatch.setattr(AwaitedRanks, "status", only_of_laggard)
+        assert handle.totals().rows == {"t": len(DELETED) - 1}
 
 
 @pytest.mark.parametrize("read", [look_up, pull])
@@ -182,7 +239,7 @@ def test_a_first_read_waits_for_the_election_of_restarted_servers(cluster, read)
             machine.kill("the test")
             machine.start()
         sleep(0.5)
-        reading = cluster.start_thread(read, handle)
+        reading = cluster.start_thread(lambda: read(handle, **OPTIONS["stale"]))
         sleep(1)
     found, counts, _ = reading.result()
     assert (found.confirmed, counts.min()) == (True, 1)
@@ -198,7 +255,7 @@ def test_without_a_quorum_the_most_advanced_replica_responds(cluster, read):
         sleep(1)
         lost.kill("the test")
         sleep(2)
-        for handle, options in zip(handles, itertools.cycle([{}, {"min_version": 0}])):
+        for handle, options in zip(handles, itertools.cycle([OPTIONS["stale"], OPTIONS["any"]])):
             found, counts, _ = read(handle, **options)
             assert counts.min() == 1
             # The two survivors cannot reach each other, but the client's quorum read can still succeed.

@@ -53,8 +53,18 @@ def test_a_new_reader_opens_the_model_and_reads_it_on_the_survivor(cluster, clie
     trained_once(client)
     kill_all_but(cluster, survivor)
     sleep(3)  # A surviving leader steps down.
-    reader = cluster.connect().model("counts", timeout=5)
+    reader = cluster.connect().model("counts", consistency=paramserver.ALLOW_STALE, timeout=5)
     weights = reader.pull(timeout=5)
     assert (list(weights["w"]), weights.confirmed) == ([1], False)
     with pytest.raises(DeadlineExceeded):
         reader.pull(consistency=paramserver.LINEARIZABLE, timeout=1)
+
+
+@pytest.mark.parametrize("survivor", range(NODES))
+def test_by_default_a_model_does_not_open_on_the_survivor(cluster, client, survivor):
+    """The survivor cannot know whether the name still belongs to that model."""
+    trained_once(client)
+    kill_all_but(cluster, survivor)
+    sleep(3)
+    with pytest.raises(DeadlineExceeded, match=r"paramserver\.ALLOW_STALE"):
+        cluster.connect().model("counts", timeout=5)

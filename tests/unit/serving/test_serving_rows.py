@@ -18,6 +18,7 @@ from paramserver.serving.rows import RowAccess
 from paramserver.worker.api.model.lookup import TableRows
 from paramserver.worker.publish.table_following import RowsGone
 from paramserver.worker.publish.table_readers import CachedTable
+from paramserver.worker.types.consistency import ALLOW_STALE
 from tests.process.tables_helpers import table
 from tests.unit.server.observe.metrics_helpers import Clock
 from tests.unit.serving.replicas_helpers import service_of, weights
@@ -33,7 +34,7 @@ class Tables(dict[str, None]):
 
     def lookup(self, keys: Any, *, consistency: Any = None, timeout: float = 30, **_: Any) -> Any:
         self.before_lookup(timeout)
-        if self.replicas < (2 if consistency else 1):
+        if self.replicas < (1 if consistency is ALLOW_STALE else 2):
             self.clock.now_s += timeout
             raise DeadlineExceeded("the lookup timed out", "", why="")
         return TableRows(keys, 0, confirmed=self.replicas >= 2)

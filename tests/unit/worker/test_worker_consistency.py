@@ -58,10 +58,8 @@ def test_without_quorum_only_a_bounded_pull_within_its_limit_succeeds() -> None:
 
 @pytest.mark.usefixtures("client_time")
 @pytest.mark.parametrize("busy_rounds", [0, 1, 2])
-def test_default_pull_retries_a_busy_replica_before_reading_stale_data(monkeypatch, busy_rounds):
-    """Only node 1 can confirm reads. A reader falls back to a non-linearizable read after node 1 is busy twice. A
-    conditional pull does not ask for confirmation.
-    """
+def test_allow_stale_retries_a_busy_replica_before_reading_stale_data(monkeypatch, busy_rounds):
+    """Only node 1 can confirm reads. A reader falls back to a non-linearizable read after node 1 is busy twice."""
     cluster, asked = FakeCluster(), []
     original_pull = cluster.pull
 
@@ -76,11 +74,8 @@ def test_default_pull_retries_a_busy_replica_before_reading_stale_data(monkeypat
     with client_of(cluster) as client:
         reader = client.model(model_of(client).name)
         monkeypatch.setattr(cluster, "pull", pull)
-        assert reader.pull().version == 0
+        assert reader.pull(consistency=paramserver.ALLOW_STALE).version == 0
         assert [linearizable for _, linearizable in asked].count(False) == (busy_rounds == 2)
-        asked.clear()
-        assert reader.pull(if_newer_than=0) is None
-        assert [linearizable for _, linearizable in asked] == [False]
 
 
 def test_response_older_than_the_staleness_limit_is_rejected() -> None:
@@ -101,7 +96,7 @@ def test_invalid_staleness_limit_is_rejected(age_ms: Any) -> None:
 @pytest.mark.parametrize(
     ("options", "pattern"),
     [
-        ({"consistency": "eventual"}, "consistency 'eventual'.*LINEARIZABLE or bounded"),
+        ({"consistency": "eventual"}, "consistency 'eventual'.*LINEARIZABLE, bounded.* or ALLOW_STALE"),
         ({"consistency": 100}, "consistency 100"),
         ({"consistency": paramserver.LINEARIZABLE, "version": 1}, "version and consistency"),
     ],
@@ -115,3 +110,13 @@ def test_invalid_consistency_options_are_rejected_before_sending(options: dict[s
         with pytest.raises(errors.InvalidArgument, match=pattern):
             model.pull(**options)
         assert not cluster.pulls
+
+
+def test_only_a_handle_without_a_rank_takes_a_consistency() -> None:
+    with client_of(FakeCluster()) as client:
+        name = model_of(client).name
+        with pytest.raises(errors.InvalidArgument, match="both rank and consistency"):
+            client.model(name, rank=0, consistency=paramserver.ALLOW_STALE)
+        with pytest.raises(errors.InvalidArgument, match="consistency 'stale'"):
+            client.model(name, consistency="stale")  # type: ignore[arg-type]
+        assert client.model(name, consistency=paramserver.ALLOW_STALE).pull(version=0).version == 0

@@ -79,6 +79,7 @@ from paramserver.worker.environment import (
 from paramserver.worker.errors import (
     DeadlineExceeded,
     FailedPrecondition,
+    InvalidArgument,
     ParameterServerError,
     Unavailable,
 )
@@ -92,6 +93,7 @@ from paramserver.worker.transport.channels import GrpcNetwork
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.retry import CLOSE_TIMEOUT_S, TIMEOUT_S, Budget, check_timeout
 from paramserver.worker.transport.this_host import on_this_host
+from paramserver.worker.types.consistency import STALE_ADVICE, Consistency, check_consistency
 from paramserver.worker.types.param_groups import ParamGroups, checked_norm, plan_of
 from paramserver.worker.types.spec import Mode, Shapes, Spec, check_name, check_trained, codec_of, gradient_codec_of
 
@@ -425,6 +427,7 @@ class Client(ClientLocks, ModelAdmin):
         initial_rows: InitialRows | None = None,
         local_update: bool = False,
         change: Change | Sequence[Change] | None = None,
+        consistency: Consistency | None = None,
     ) -> Model:
         """Open a model and claim a rank. The model is created if it does not exist.
 
@@ -436,8 +439,7 @@ class Client(ClientLocks, ModelAdmin):
                 model already exists, if it consists only of `tables`, or if `initial` is a mapping.
             rank: The rank that this handle pushes as, from 0. In elastic training and ASP, `"any"` claims the rank
                 of the session file or of the launcher, or else a free rank.
-                If None, the handle only reads. It then follows changes of the model, and is closed when you drop it. If
-                you pass only the name, it also opens without a majority of the servers.
+                If None, the handle only reads. It then follows changes of the model, and is closed when you drop it.
             initial: The initial weights by name, or a function that returns them. The function runs on its own thread,
                 within `timeout`. Only the first client's values are used, and a synchronous rank warns if its own
                 differ. If None, the call waits until another client has sent them. If the sending client fails, a model
@@ -462,6 +464,8 @@ class Client(ClientLocks, ModelAdmin):
                 the optimizer state. It needs synchronous training.
             change: A `Change`, or a list of them, oldest first. Once the old workers have stopped, one client with
                 `initial` applies those that the model has not had, within `timeout`. The others wait.
+            consistency: For a handle without a rank, the level of every pull and lookup that names neither a level nor
+                an exact version. With `ALLOW_STALE` and only a name, the model also opens without a majority.
 
         Returns:
             A handle, once the model has its initial weights and the rank is claimed.
@@ -505,6 +509,7 @@ class Client(ClientLocks, ModelAdmin):
                 initial_rows,
                 local_update,
                 change,
+                consistency,
             )
         )
 
@@ -524,8 +529,13 @@ class Client(ClientLocks, ModelAdmin):
         initial_rows: InitialRows | None = None,
         local_update: bool = False,
         change: Change | Sequence[Change] | None = None,
+        consistency: Consistency | None = None,
     ) -> Future[Model]:
         self._calls.check()
+        if consistency is not None:
+            check_consistency(consistency)
+            if rank is not None:
+                raise InvalidArgument("both rank and consistency", "omit consistency: a worker reads for its own step")
         if tensors is None and isinstance(initial, Mapping) and initial:
             tensors = shapes_of(initial)
         plan = StepPlan(max_grad_norm=checked_norm(max_grad_norm))
@@ -545,6 +555,7 @@ class Client(ClientLocks, ModelAdmin):
         if rank is not None:
             check_rank(rank, spec.named(name) if spec is not None else None)
         handle = Handle(name, self._calls, self, plan)
+        handle.consistency = consistency
         model = Model(handle, self._forget_model)
         aside = Caller(initial, initial_rows).in_thread
         initializer = Initializer(
@@ -573,7 +584,7 @@ class Client(ClientLocks, ModelAdmin):
                 if isinstance(rank, int):
                     await initializer.warn_if_ignored(described, initial, rank)
             else:
-                if rank is None:
+                if consistency is not None and consistency.optional:
                     described = await self._catalogue.describe_for_reading(name, timeout or self.timeout)
                 else:
                     described = await self._catalogue.describe(name)
@@ -635,7 +646,10 @@ class Client(ClientLocks, ModelAdmin):
             known = (state, self._catalogue.problem, unreachable and f"nodes {unreachable} unreachable")
             return "; ".join(part for part in known if part)
 
-        return self._calls.start(work(), timeout, f"model {name!r}", why)
+        budget = self._calls.budget(timeout, what := f"model {name!r}")
+        if rank is None and spec is None and consistency is None:
+            budget.advice = STALE_ADVICE
+        return self._calls.start_within(work(), budget, what, why)
 
     def _add_reader(self, model: Model, handle: Handle) -> None:
         """Track a handle without a rank, but do not keep it alive unless it joins the rounds of its model."""

@@ -21,7 +21,7 @@ from paramserver.worker.tables.arrays import check_names, keys_of, like
 from paramserver.worker.tables.lookup import LookupResult
 from paramserver.worker.tables.names import MergedKeys
 from paramserver.worker.tables.recent_keys import KEYS_MIN, distinct_again
-from paramserver.worker.types.consistency import ANY, Consistency
+from paramserver.worker.types.consistency import ANY, LINEARIZABLE, STALE_ADVICE, Consistency, check_consistency
 
 REPEATED_VALUES_MAX = 1 << 14
 """Up to this many values of a table, receiving a row twice costs less than finding the repeated keys."""
@@ -44,7 +44,7 @@ class TableRows(dict[str, Any]):
         It is also set, and never 0, if `confirmed` is False.
         """
         self.confirmed = confirmed
-        """False if no replica could confirm that it is current, so that the rows may be old."""
+        """False if the rows may be old, because no replica could confirm them. See `ALLOW_STALE`."""
 
 
 class Lookup:
@@ -90,6 +90,12 @@ class Lookup:
             self.values += count * table.dim
             self._asked.append((name, position, found, (*shape, table.dim)))
 
+    @property
+    def advice(self) -> str:
+        """What the caller can do after a timeout, other than to retry."""
+        is_strict = self.want is None or self.want.consistency == LINEARIZABLE
+        return STALE_ADVICE if self.engine.rank is None and is_strict else ""
+
     def copy_keys(self) -> None:
         """Let the caller reuse its keys, which the lookup needs again if the model changes meanwhile."""
         if self.engine.rank is None:
@@ -130,14 +136,18 @@ def are_few(keys: Any, table: TableSpec) -> bool:
     return keys.size < KEYS_MIN and keys.size * table.dim <= REPEATED_VALUES_MAX
 
 
-def wanted(version: int | None, min_version: int | None, consistency: Consistency | None) -> PullTarget | None:
+def wanted(
+    model: Handle, version: int | None, min_version: int | None, consistency: Consistency | None
+) -> PullTarget | None:
     """Return the target that a lookup's arguments select, or None for the defaults. Raises InvalidArgument."""
     if version is not None:
         check_version("version", version)
     if min_version is not None:
         check_version("min_version", min_version)
-    if consistency is not None and not isinstance(consistency, Consistency):
-        raise InvalidArgument(f"consistency {consistency!r}", "expected LINEARIZABLE or bounded(age_ms)")
+    if consistency is not None:
+        check_consistency(consistency)
+    elif version is None:
+        consistency = model.consistency
     if min_version is None and consistency is None:
         return None if version is None else PullTarget(version)
     if version is not None:

@@ -188,11 +188,11 @@ class Model:
         The weights are stored in fixed-size blocks, and a block's version is the number of steps applied to it.
 
         By default, all returned blocks have the same version. A handle with a rank reads version `step`. Any other
-        handle reads the newest version that all blocks have. That read may return an older version if the cluster has
-        no quorum or if you pass `if_newer_than`.
+        handle reads the newest version that all blocks have. That version includes every acknowledged step. Without a
+        quorum, the call retries until it times out, unless you pass `consistency=ALLOW_STALE`.
 
-        With `min_version` or `consistency`, each block is read separately. Versions may then differ by one during
-        training, or by more if steps are faster than the pull. `Tensors.versions` lists them.
+        With `min_version`, `LINEARIZABLE` or `bounded`, each block is read separately. Versions may then differ by one
+        during training, or by more if steps are faster than the pull. `Tensors.versions` lists them.
 
         In asynchronous training, each block is read in its current state, which includes all steps of this handle's
         rank, so the call waits for a push in flight. You cannot pass `version`, and `if_newer_than` returns None unless
@@ -203,7 +203,8 @@ class Model:
             version: Read exactly this version, and wait for it if necessary. The servers keep the last two versions.
                 You cannot combine it with `min_version`, `consistency` or `if_newer_than`.
             min_version: Read at least this version of every block.
-            consistency: `LINEARIZABLE` or `bounded(age_ms)`. Without a quorum, the call retries until it times out.
+            consistency: `LINEARIZABLE`, `bounded(age_ms)` or `ALLOW_STALE`. The default is the level that you passed
+                to `Client.model`, if any.
             if_newer_than: Return None unless some block has a higher version. This check costs a few bytes per block.
             timeout: Seconds. The default is the client's timeout.
             out: Arrays to fill with the weights. A `Tensors` with the same names is filled and returned. If you pass a

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from dataclasses import dataclass
 
 from paramserver.model import clocks
@@ -11,8 +12,11 @@ from paramserver.wire import table_usage
 from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.errors import Unavailable
+from paramserver.worker.pull.puller import PulledBlock
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.tables.names import places
+
+RETRY_S = 0.1
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,24 +39,35 @@ def start_totals(handle: Handle, timeout: float | None) -> Future[Totals]:
 
     async def work(engine: Engine) -> Totals:
         optimizers = {name: place.spec.optimizer for name, place in places(engine.model.spec.tables).items()}
-        return Totals(await _pushes(engine), await _rows(engine) if optimizers else {}, optimizers)
+        while True:
+            blocks = (await engine.block_states()).values()
+            rows = await _rows(engine, {one.source for one in blocks}) if optimizers else {}
+            if rows is not None:
+                return Totals(_pushes(engine, blocks), rows, optimizers)
+            await asyncio.sleep(RETRY_S)
 
     return handle.calls.start(handle.following.read((), work), timeout, f"totals of {handle.name!r}", handle.engine.why)
 
 
 def start_pushes(handle: Handle, timeout: float | None) -> Future[int]:
-    return handle.calls.start(_pushes(handle.engine), timeout, f"pushes of {handle.name!r}", handle.engine.why)
+    async def work(engine: Engine) -> int:
+        return _pushes(engine, (await engine.block_states()).values())
+
+    return handle.calls.start(work(handle.engine), timeout, f"pushes of {handle.name!r}", handle.engine.why)
 
 
-async def _pushes(engine: Engine) -> int:
-    blocks = (await engine.block_states()).values()
+def _pushes(engine: Engine, blocks: Collection[PulledBlock]) -> int:
     if engine.model.spec.mode.asynchronous:
         return sum(clocks.lowest(one.clocks for one in blocks))
     return min(one.version for one in blocks)
 
 
-async def _rows(engine: Engine) -> dict[str, int]:
-    statuses = await asyncio.gather(*map(engine.awaited.status, engine.servers))
+async def _rows(engine: Engine, confirmed: Collection[str]) -> dict[str, int] | None:
+    """Count the rows. Return None without a report from each server in `confirmed`, because the others may lag."""
+    servers = engine.servers
+    statuses = await asyncio.gather(*map(engine.awaited.status, servers))
+    if not {address for address, status in zip(servers, statuses, strict=True) if status.groups}.issuperset(confirmed):
+        return None
     usage = table_usage.totals(group for status in statuses for group in status.groups)
     found = {one.table: one for one in usage if one.model == engine.model.model and not one.other_parts}
     rows: dict[str, int] = {}

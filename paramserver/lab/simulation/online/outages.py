@@ -12,6 +12,7 @@ from paramserver.lab.simulation.online.servers import RECOVERY_S, Servers
 from paramserver.lab.simulation.online.stage import FOUNDERS, Stage
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 from paramserver.worker.errors import DeadlineExceeded, Unavailable
+from paramserver.worker.types.consistency import ALLOW_STALE
 
 WITHOUT_MAJORITY_S, OPENING_S = 3.0, 2.5
 LAG_S = 2.0
@@ -33,7 +34,7 @@ def open_without_majority(stage: Stage, servers: Servers, source: random.Random)
     def run() -> None:
         try:
             with stage.client("a new reader") as client:
-                model = client.model(counter.NAME, timeout=OPENING_S)
+                model = client.model(counter.NAME, consistency=ALLOW_STALE, timeout=OPENING_S)
                 read(stage, model, client.name, Level.ANY, dense=False, timeout_s=OPENING_S)
             stage.reach("models opened without a majority")
         except (DeadlineExceeded, Unavailable) as error:
@@ -62,7 +63,7 @@ def lose_quorum_later(stage: Stage, servers: Servers, source: random.Random) -> 
     stage.tell(f"a new reader starts, and uses {level.value}")
     try:
         with stage.client("a new reader") as client:
-            model = client.model(counter.NAME, timeout=OPENING_S)
+            model = client.model(counter.NAME, consistency=ALLOW_STALE, timeout=OPENING_S)
             read(stage, model, client.name, level, dense=dense, timeout_s=OPENING_S, due_s=due_s)
     except (DeadlineExceeded, Unavailable):
         stage.waive("the choice of a replica without a quorum, because the read failed")
