@@ -7,6 +7,7 @@ import logging
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from types import FrameType
 from typing import Any, Protocol
 
 from paramserver.worker.api.model.creation import start_over
@@ -53,6 +54,11 @@ def finish_pushes(models: Iterable[TrainingLoop], error: BaseException | None) -
             if (future := steps.unobserved) is not None:
                 with contextlib.suppress(ParameterServerError):  # Closing the handle logs it.
                     future._wait(max(0.001, deadline_s - time.monotonic()))
+
+
+def is_script(frame: FrameType) -> bool:
+    """Return whether a frame belongs to the user's code, and not to the client or an adapter."""
+    return not frame.f_globals.get("__name__", "").startswith("paramserver.worker.")
 
 
 @dataclass(slots=True)

@@ -7,6 +7,7 @@ its public methods and the interface that `steps_of` returns, but never its priv
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from types import TracebackType
 from typing import Any, NamedTuple, overload
@@ -16,7 +17,7 @@ from paramserver.numerics.types import Codec, GradientCodec
 from paramserver.worker.api.model.gather import Gathered, Gathers
 from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.api.model.handover import Handover
-from paramserver.worker.api.model.loop import finish_pushes
+from paramserver.worker.api.model.loop import finish_pushes, is_script
 from paramserver.worker.api.model.pull import Pulls
 from paramserver.worker.api.model.rounds import ModelRounds
 from paramserver.worker.api.model.steps import ModelSteps
@@ -278,7 +279,7 @@ class Model:
     def step(self) -> int:
         """The next step to compute and push. After a restart, it is the model's current step. In asynchronous training
         each rank counts its own steps."""
-        self._steps.step_was_read = True
+        self._steps.step_was_read = self._steps.step_was_read or is_script(sys._getframe(1))
         return self._steps.step
 
     @property
