@@ -28,7 +28,7 @@ from paramserver.worker.errors import ParameterServerError
 CONSISTENCIES: Mapping[str, Mapping[str, Any]] = {
     "default": {},
     "bounded": {"consistency": paramserver.bounded(1000)},
-    "linearizable": {"consistency": paramserver.LINEARIZABLE},
+    "stale": {"consistency": paramserver.ALLOW_STALE},
     "any": {"min_version": 0},
 }
 """The readers take these options in turn."""
