@@ -369,7 +369,7 @@ def _save(
     rounds = client.rounds(name) if model.spec.mode is Mode.ROUNDS else []
     try:
         with report.progress(name) as progress:
-            saved = cut.save(model, to.folder / file, timeout_s, progress)
+            saved = cut.save(model, to.reserve(file), timeout_s, progress)
     except CheckpointError as error:
         raise BackupError(error.cause, GO_ON) from None
     stored = to.stored(file)

@@ -42,6 +42,8 @@ MANIFEST_BYTES_MAX = 1 << 30
 READ_BYTES = 4 << 20
 _OURS = re.compile(r"\.?(model-\d+\.npz|weights-[0-9a-f]+\.safetensors|run-[0-9a-f]+\.bin|unfinished\.json)(\..+)?")
 _FILE = re.compile(r"model-\d+\.npz|weights-[0-9a-f]+\.safetensors|run-[0-9a-f]+\.bin")
+FILE_MODE = 0o600
+"""As in a data directory. The directory of a backup may be one that all users can enter, such as a mounted volume."""
 NOT_OURS = {"lost+found"}
 """Entries that are ignored, because the directory may be the root of a file system."""
 
@@ -225,8 +227,13 @@ class BackupWriter:
     def write(self, name: str, contents: bytes | memoryview) -> StoredFile:
         """Write a file atomically and durably. Raises `BackupError`."""
         with _writing(self.folder / name):
-            write_atomically(self.folder / name, contents, mode=0o600)
+            write_atomically(self.folder / name, contents, mode=FILE_MODE)
         return self.stored(name)
+
+    def reserve(self, name: str) -> Path:
+        """Return the path for a checkpoint, which keeps the mode of the file that it replaces. Raises `BackupError`."""
+        self.write(name, b"")
+        return self.folder / name
 
     def stored(self, name: str) -> StoredFile:
         """Return the size and checksum of a file. The file is read back, so the checksum covers what was actually

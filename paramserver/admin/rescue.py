@@ -287,7 +287,7 @@ class Rescue:
 
     def _write(self, model: ModelRecord, checkpoint: Checkpoint, note: str) -> StoredModel:
         name, step, file = model.spec.name, checkpoint.step, f"model-{model.model}.npz"
-        files.write(self._to.folder / file, checkpoint)
+        files.write(self._to.reserve(file), checkpoint)
         self._report(f"{name}: version {step}{note}")
         rounds = stored_rounds(rounds_of([build(pb.RoundRecord, one) for one in model.rounds], model.spec), step)
         return StoredModel(name, model.model, model.generation, step, self._to.stored(file), rounds, checkpoint.rates)

@@ -27,9 +27,16 @@ def write_atomically(path: Path, *pieces: bytes | memoryview, mode: int = 0o666)
 
 @contextlib.contextmanager
 def replacing(path: Path) -> Iterator[Path]:
-    """Yield the unique name of an empty file, which replaces `path` unless the block raises."""
+    """Yield the unique name of an empty file, which replaces `path` unless the block raises.
+
+    The umask applies, and other users get no permission that they lacked for the replaced file.
+    """
+    try:
+        allowed = path.stat().st_mode & 0o066 | 0o600
+    except FileNotFoundError:
+        allowed = 0o666
     temporary = sibling(path, prefix=".", suffix=f".{secrets.token_hex(6)}.tmp")
-    temporary.touch(exist_ok=False)
+    temporary.touch(allowed, exist_ok=False)
     with _renamed(temporary, path):
         mode = temporary.stat().st_mode
         yield temporary

@@ -109,6 +109,7 @@ def test_one_survivor_gives_the_online_backup_and_stays_unchanged(root, tmp_path
     assert rescue(tmp_path, root / "1") == 0
     assert everything(tmp_path) == everything(root / "online")
     assert listing() == before
+    assert {path.stat().st_mode & 0o777 for path in tmp_path.iterdir()} == {0o600}
     with Cluster(1, options=SMALL) as new:
         assert entry.run(["backup", "restore", str(tmp_path), "--servers", new.endpoints]) == 0
 

@@ -1,5 +1,6 @@
 """A backup taken during training is a consistent cut: it never contains an effect without its cause."""
 
+import os
 import sys
 from unittest.mock import patch
 
@@ -57,6 +58,18 @@ def test_backup_preserves_order_of_updates_across_models(cluster, client, tmp_pa
         assert steps["second"] - max(record.version for record in manifest.published) in (0, 1)
         assert before <= steps["second"] <= rounds[-1] + 1
     training.result()
+
+
+@pytest.mark.usefixtures("idle_models")
+def test_a_backup_into_an_open_directory_is_private(cluster, tmp_path):
+    """Even with a umask of 0, only the owner can read the files."""
+    before = os.umask(0)
+    try:
+        create_backup(cluster, tmp_path)
+    finally:
+        os.umask(before)
+    modes = {(path.suffix, path.stat().st_mode & 0o777) for path in tmp_path.iterdir()}
+    assert modes == {(".npz", 0o600), (".safetensors", 0o600), (".json", 0o600)}
 
 
 @pytest.mark.usefixtures("idle_models")

@@ -42,3 +42,11 @@ def test_a_leftover_link_is_not_followed(tmp_path):
     (tmp_path / "key.new").symlink_to("other")
     write_atomically(tmp_path / "key", b"secret", mode=0o600)
     assert (os.listdir(tmp_path), stat.S_IMODE((tmp_path / "key").lstat().st_mode)) == (["key"], 0o600)
+
+
+def test_a_private_file_stays_private_while_and_after_it_is_replaced(tmp_path):
+    (path := tmp_path / "checkpoint").touch(0o400)
+    with replacing(path) as temporary:
+        assert stat.S_IMODE(temporary.stat().st_mode) == 0o600
+        temporary.chmod(0o666)
+    assert stat.S_IMODE(path.stat().st_mode) == 0o600
