@@ -8,6 +8,10 @@ The server limits what clients can consume:
 - It disconnects a client that takes longer than TIMEOUT_S to send a request or to read a response.
 
 A client whose request is too large still receives the error response (see LINGER_S).
+
+A web page can send requests to any address, and can read the responses if its own name resolves to that address (DNS
+rebinding). The server therefore rejects all cross-origin requests, and requests whose Host header has an unknown name.
+Other machines may know a non-loopback address by any name, so there the name is checked only in a browser's requests.
 """
 
 from __future__ import annotations
@@ -100,6 +104,8 @@ class _Request:
     """The Origin header, which a browser sets for requests from scripts. It is empty if absent."""
     wants_json: bool
     """Whether the client prefers errors as JSON."""
+    from_browser: bool
+    """Whether the request has an Origin header, as each POST of a browser does, or a browser's User-Agent header."""
 
 
 class HttpServer:
@@ -108,9 +114,10 @@ class HttpServer:
     Args:
         pages: The GET handler of each path.
         takers: The POST handler of each path.
-        browsed: The paths to protect against DNS rebinding and cross-origin scripts. Requests for them must address the
-            server by an IP address, a host name without dots, or one of `names`.
-        names: The host names of this server.
+        browsed: The paths that are meant for browsers. Their Host header is checked on every address.
+        names: The host names of this server, in lower case. IP addresses and names without dots are always accepted.
+        hint: How a user can make this server accept another name.
+        admits: Returns whether to serve an accepted connection.
     """
 
     def __init__(
@@ -122,6 +129,8 @@ class HttpServer:
         body_bytes_max: int = 0,
         browsed: Container[str] = (),
         names: Container[str] = (),
+        hint: str = "use its IP address",
+        admits: Callable[[socket.socket], bool] = lambda _: True,
     ) -> None:
         self._pages = pages
         self._takers = takers or {}
@@ -129,6 +138,10 @@ class HttpServer:
         self._body_bytes_max = body_bytes_max
         self._browsed = browsed
         self._names = names
+        self._hint = hint
+        self._admits = admits
+        self._is_local = True
+        """Whether the server listens only on loopback."""
         self._bodies = asyncio.Semaphore(BODIES_MAX)
         self._sockets: list[ListeningSocket] = []
         self._open: set[asyncio.Task[None]] = set()
@@ -140,6 +153,7 @@ class HttpServer:
         """Listen on `address`. Raises `OSError` on failure."""
         for place in addresses.places(address):
             self._sockets.append(ListeningSocket(place, BACKLOG, "an HTTP connection", self._accepted))
+            self._is_local &= ip_address(place[1][0]).is_loopback
 
     async def start(self) -> None:
         for one in self._sockets:
@@ -166,7 +180,7 @@ class HttpServer:
             self._sockets.pop().close()
 
     def _accepted(self, connection: socket.socket, _host: str) -> None:
-        if len(self._open) >= self._connections_max:
+        if len(self._open) >= self._connections_max or not self._admits(connection):
             connection.close()
             return
         task = asyncio.create_task(self._serve(connection))
@@ -235,7 +249,7 @@ class HttpServer:
     ) -> tuple[Answer, bool]:
         """Return the response, and whether part of the request was left unread."""
         path, unread = request.path, request.length != 0
-        if path in self._browsed and (problem := _foreign(request, self._names)):
+        if problem := self._foreign(request):
             return said(403, problem), unread
         page, taker = self._pages.get(path), self._takers.get(path)
         if taker is not None and request.method == "POST":
@@ -262,15 +276,15 @@ class HttpServer:
             return said(405, "this path supports only POST", Allow="POST"), unread
         return said(405, "this path supports only GET and HEAD", Allow="GET, HEAD"), unread
 
-
-def _foreign(request: _Request, names: Container[str]) -> str:
-    """Return why the request may come from another web site, or an empty string if it is allowed."""
-    name = re.sub(r":\d*$", "", request.host).strip("[]")
-    if "." in name and name not in names and not _is_address(name):
-        return f"{name} is not a known name of this node; use its IP address or a name listed in --members"
-    if request.origin and request.origin.partition("://")[2] != request.host:
-        return "cross-origin requests are not allowed"
-    return ""
+    def _foreign(self, request: _Request) -> str:
+        """Return why the request may come from another web site, or an empty string if it is allowed."""
+        name = re.sub(r":\d*$", "", request.host).strip("[]")
+        checks_name = self._is_local or request.from_browser or request.path in self._browsed
+        if checks_name and "." in name and name not in self._names and not _is_address(name):
+            return f"{name} is not a known name of this server; {self._hint}"
+        if request.origin and request.origin.partition("://")[2] != request.host:
+            return "cross-origin requests are not allowed"
+        return ""
 
 
 def _is_address(name: str) -> bool:
@@ -312,7 +326,9 @@ def _parsed(text: bytes) -> _Request | Answer:
     last = protocol == "HTTP/1.0" or "close" in headers.get("connection", "").lower()
     waits = headers.get("expect", "").lower() == "100-continue"
     host, origin = headers.get("host", "").lower(), headers.get("origin", "").lower()
-    return _Request(method, target.split("?", 1)[0], length, waits, last, host, origin, _wants_json(headers))
+    from_browser = bool(origin) or headers.get("user-agent", "").startswith("Mozilla/")
+    path = target.split("?", 1)[0]
+    return _Request(method, path, length, waits, last, host, origin, _wants_json(headers), from_browser)
 
 
 def _wants_json(headers: Mapping[str, str]) -> bool:

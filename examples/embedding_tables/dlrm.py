@@ -220,6 +220,9 @@ def serve(options: argparse.Namespace) -> None:
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
+            if self.headers.get("Host", "").partition(":")[0] not in ("127.0.0.1", "localhost"):
+                self.send_error(403)  # A web page may have pointed its own name at this address (DNS rebinding).
+                return
             try:
                 lines = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode().split("\n")
                 samples, weights = Samples(lines, options.rows, labeled=False), subscriber.pull()

@@ -144,6 +144,9 @@ class Recommendations:
 
         class Handler(BaseHTTPRequestHandler):
             def do_GET(self) -> None:
+                if self.headers.get("Host", "").partition(":")[0] not in ("127.0.0.1", "localhost"):
+                    self.send_error(403)  # A web page may have pointed its own name at this address (DNS rebinding).
+                    return
                 users = parse_qs(urlsplit(self.path).query).get("user")
                 self.send_response(200 if users else 400)
                 self.send_header("Content-Type", "application/json")

@@ -15,12 +15,14 @@ import json
 import logging
 import math
 import signal
+import socket
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any, NoReturn
 
+from paramserver.consensus.transport.addresses import split
 from paramserver.http import Answer, HttpServer, client_left, said
 from paramserver.serving.figures import CONTENT_TYPE, Figures
 from paramserver.serving.predictors import Maker, MissingTensor
@@ -55,8 +57,12 @@ class Service:
         threads: int,
         request_bytes_max: int,
         staleness_s_max: float | None = None,
+        hosts: Iterable[str] = (),
     ) -> None:
-        """Bind the address. /readyz fails whenever the staleness exceeds `staleness_s_max`. Raises OSError."""
+        """Bind the address. Raises OSError.
+
+        /readyz fails whenever the staleness exceeds `staleness_s_max`. `hosts` are further names of this service.
+        """
         self._name = name
         self._make = make
         self._staleness_s_max = staleness_s_max or math.inf
@@ -77,6 +83,8 @@ class Service:
             {"/predict": self._predict},
             connections_max=CONNECTIONS_MAX,
             body_bytes_max=request_bytes_max,
+            names={name.lower() for name in (socket.gethostname(), split(address)[0], *hosts)},
+            hint="use its IP address, or start it with that name in --allow-host",
         )
         self._server.bind(address)
 

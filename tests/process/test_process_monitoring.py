@@ -160,16 +160,14 @@ def responds(cluster: Cluster, node: int) -> bool:
 
 
 def test_bad_http_requests_are_rejected(cluster: Cluster) -> None:
-    """Wrong methods, unknown paths and malformed requests get 4xx. The dashboard also rejects a foreign Host or
-    Origin.
-    """
+    """Wrong methods, unknown paths and malformed requests get 4xx, and so does a foreign Host or Origin."""
     assert get(cluster, 1, "/metrics", "POST")[0] == 405
     assert get(cluster, 1, "/nowhere") == (404, "unknown path; the paths are /, /state, /metrics, /healthz, /readyz\n")
     host, _, port = cluster.metrics_addresses[1].rpartition(":")
     assert get(cluster, 1, "/../../etc/passwd")[0] == 404
-    for path, status in (("/", 403), ("/state", 403), ("/healthz", 200)):
-        assert get(cluster, 1, path, Host="else.where.example")[0] == status
-        assert get(cluster, 1, path, Origin="https://else.where.example")[0] == status
+    for path in ("/", "/state", "/metrics", "/healthz"):
+        assert get(cluster, 1, path, Host="else.where.example")[0] == 403
+        assert get(cluster, 1, path, Origin="https://else.where.example")[0] == 403
     for nonsense in (b"\x16\x03\x01\r\n\r\n", b"GET /" + b"x" * 40_000):
         with socket.create_connection((host, int(port)), timeout=20) as connection:
             connection.sendall(nonsense)

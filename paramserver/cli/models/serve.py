@@ -11,6 +11,7 @@ import argparse
 import asyncio
 import contextlib
 import logging
+import re
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
@@ -49,6 +50,13 @@ def _module(text: str) -> str:
     return text
 
 
+def _hosts(text: str) -> tuple[str, ...]:
+    names = tuple(one.strip() for one in text.split(","))
+    if not all(re.fullmatch(r"[\w.-]+", one, re.ASCII) for one in names):
+        raise ValueError("expected host names without a scheme or port, such as predict.example.com")
+    return names
+
+
 FLAGS = (
     Flag(
         "NAME", "name of the published weights or of the model", flags.name_value, metavar="NAME", required=True
@@ -75,6 +83,13 @@ FLAGS = (
     Flag("--classes", "number of classes, with --data", flags.integer(2, 256), 10, "N"),
     Flag("--listen", "address to bind for HTTP", flags.endpoint, "127.0.0.1:8000", "HOST:PORT"),
     Flag("--allow-remote", "allow a non-loopback address; the port has no authentication"),
+    Flag(
+        "--allow-host",
+        "also accept these names in the Host header, such as the name of a reverse proxy",
+        _hosts,
+        metavar="NAME,...",
+        repeats=True,
+    ),
     Flag("--threads", "number of requests to compute concurrently", flags.integer(1, 256), 1, "N"),
     Flag(
         "--request-bytes-max", "maximum size of a request body", flags.integer(1, 2**30), 8 << 20, "BYTES"
@@ -147,6 +162,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
             threads=values["threads"],
             request_bytes_max=values["request_bytes_max"],
             staleness_s_max=values["max_staleness"],
+            hosts=values["allow_host"] or (),
         )
     except OSError as error:
         hint = "stop the process that uses this address, or choose another with --listen"

@@ -7,7 +7,7 @@ import errno
 import json
 import socket
 from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from typing import Any
 
 import pytest
@@ -200,5 +200,37 @@ def test_errors_are_json_for_clients_that_accept_it(headers: bytes, as_json: boo
             assert (status, "Content-Type: application/json" in head) == (413, as_json)
             assert "1001 bytes" in (json.loads(text)["error"] if as_json else text)
             writer.close()
+
+    run(work)
+
+
+@pytest.mark.parametrize(
+    ("headers", "on_loopback", "elsewhere"),
+    [
+        ("Host: 127.0.0.1:80", 200, 200),
+        ("Host: [::1]:80", 200, 200),
+        ("Host: localhost\r\nOrigin: http://localhost", 200, 200),
+        ("Host: Known.example\r\nOrigin: https://known.example", 200, 200),
+        ("Host: other.example", 403, 200),
+        ("Host: other.example\r\nOrigin: http://other.example", 403, 403),
+        ("Host: other.example\r\nUser-Agent: Mozilla/5.0", 403, 403),
+        ("Host: localhost\r\nOrigin: http://other.example", 403, 403),
+        ("Host: localhost\r\nOrigin: null", 403, 403),
+    ],
+)
+def test_requests_from_other_web_sites_are_rejected(headers: str, on_loopback: int, elsewhere: int) -> None:
+    """Every path is checked. On a non-loopback address, programs such as Prometheus may use any name."""
+
+    async def work() -> None:
+        for host, status in ("127.0.0.1", on_loopback), ("0.0.0.0", elsewhere):
+            server = http.HttpServer({"/metrics": alive}, {"/count": count}, names={"known.example"})
+            server.bind(f"{host}:0")
+            await server.start()
+            with closing(server):
+                for line in ("GET /metrics", "POST /count"):
+                    reader, writer = await asyncio.open_connection("127.0.0.1", server._sockets[0].port)
+                    with closing(writer):
+                        writer.write(f"{line} HTTP/1.1\r\n{headers}\r\nContent-Length: 0\r\n\r\n".encode())
+                        assert (await read_response(reader))[0] == status
 
     run(work)
