@@ -9,6 +9,7 @@ The data for the published name `NAME` is stored in internal models with these n
 - `NAME@7-delta` holds the delta from the previous version to version 7.
 - `NAME@7+` is created in advance for the version after 7.
 - `NAME@part2` is the name under which part 2 is published. Its versions are `NAME@part2@7`, and so on.
+- `NAME@part1024` holds the training state of each version, if the publisher has any. Readers do not get it.
 
 A client that may access `NAME` may also access every `NAME@...`.
 """
@@ -25,6 +26,8 @@ PARTS = "paramserver.parts"
 the digest of each part.
 """
 PARTS_MAX = 1024
+FLOWER_STATE = "paramserver.flower"
+"""The tensor with the state of a Flower run. Formats 1 and 2 store it among the weights, so subscribers omit it."""
 
 
 class Version(Protocol):
@@ -58,6 +61,20 @@ def rests_on(published: Sequence[Version], place: int) -> int | None:
 def part_name(name: str, part: int) -> str:
     """Return the name under which a part of `name` is published."""
     return f"{name}{SEPARATOR}{PART}{part}"
+
+
+def state_name(name: str) -> str:
+    """Return the name under which the training state of `name` is published.
+
+    It is the name of a part, so the servers keep, roll back and back up its versions together with those of `name`. No
+    version lists a part with this number, so subscribers never read it.
+    """
+    return part_name(name, PARTS_MAX)
+
+
+def holds_state(name: str) -> bool:
+    """Return whether `name` is the result of `state_name`, or the name of one of its versions."""
+    return f"{PART}{PARTS_MAX}" in name.split(SEPARATOR)[1:]
 
 
 def needed_together(heads: Mapping[str, int], name: str) -> set[int]:

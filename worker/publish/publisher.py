@@ -12,13 +12,14 @@ from collections.abc import Callable, Mapping
 from dataclasses import asdict
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from paramserver.common.names import NAME_CHARACTERS_MAX
 from paramserver.model.spec import NonFinite
-from paramserver.model.versions import PARTS, PARTS_MAX, SEPARATOR, may_be_published
+from paramserver.model.versions import PARTS, PARTS_MAX, SEPARATOR, may_be_published, state_name, whole_name
 from paramserver.worker.api.arguments import check_version
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S
+from paramserver.worker.cluster.catalogue import PublishedVersion
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.device.caller import Caller
 from paramserver.worker.errors import Closed, InvalidArgument
@@ -27,6 +28,8 @@ from paramserver.worker.publish.contents import NamedTensors, checked, checked_d
 from paramserver.worker.publish.parts import PartPublishing
 from paramserver.worker.publish.publishing import KEEP, KEEP_DELTAS, Published, Publishing, Retention
 from paramserver.worker.publish.sharded import gathered, group_for
+from paramserver.worker.publish.version_reader import VersionReader
+from paramserver.worker.publish.weights import Weights
 from paramserver.worker.types.spec import check_name
 
 if TYPE_CHECKING:
@@ -107,7 +110,7 @@ class Publisher:
     ) -> None:
         """Validate the arguments and initialize the object, without taking the lease."""
         check_name("name", name)
-        if len(name) > NAME_MAX:
+        if len(whole_name(name)) > NAME_MAX:
             raise InvalidArgument(f"the name has {len(name)} characters", f"use at most {NAME_MAX}")
         if not may_be_published(name):
             raise InvalidArgument(f"name {name!r}", f"use a name without {SEPARATOR!r}, which is reserved")
@@ -240,6 +243,23 @@ class Publisher:
         self._calls.check()
         if self._closed:
             raise Closed(f"the publisher of {self.name!r} is closed", "create a new Publisher")
+
+
+def state_publisher(client: Client, weights: Publisher) -> Publisher:
+    """Return a publisher for the training state of `weights`, which readers do not get. Publish each state first.
+
+    This ends a previous publisher's lease on the state, and discards a state whose weights were never published.
+    """
+    discarding = cast(Publishing, weights._core).discard_parts()
+    client._calls.result(client._calls.start(discarding, None, f"publisher of {weights.name!r}"))
+    return Publisher(client, state_name(weights.name))
+
+
+def read_stored(client: Client, name: str, version: PublishedVersion) -> Weights:
+    """Return all tensors of a version, including the training state that a subscriber omits. Raises Gone."""
+    reader = VersionReader(connection_of(client), name)
+    reading = reader.exactly(version.version, version.digest)
+    return client._calls.result(client._calls.start(reading, None, f"pull of {name!r}", reader.why))
 
 
 def check_weights(weights: Mapping[str, Any], dtype: str | None) -> None:

@@ -17,7 +17,7 @@ from paramserver.common.listing import listed
 from paramserver.model.fragments import names_of
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, NonFinite
-from paramserver.model.versions import PARTS, SEPARATOR, may_be_published, part_name, rests_on
+from paramserver.model.versions import FLOWER_STATE, PARTS, SEPARATOR, may_be_published, part_name, rests_on
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion
 from paramserver.worker.cluster.fragments import fragments_of
@@ -149,7 +149,7 @@ class VersionReader:
             if wanted is not None:
                 try:
                     weights = await self._read(described, wanted)
-                    return await self._joined(weights) if PARTS in weights else weights
+                    return await self._joined(weights) if PARTS in weights else _without_state(weights)
                 except (NotFound, Gone):
                     self.state, self._problems = f"version {wanted.version} was replaced while it was read", {}
                     known = newer_than
@@ -335,3 +335,14 @@ class VersionReader:
             contents = self._held.taken(made.size)
             self._model = model.model
         return Weights(contents, step, model.generation, made.named.hex())
+
+
+def _without_state(weights: Weights) -> Weights:
+    """Remove the training state that an older format of Flower runs stores among the weights."""
+    if FLOWER_STATE not in weights or len(weights) == 1:  # Alone, the tensor is the version of `state_name`.
+        return weights
+    stored = weights._contents
+    arrays = {name: (stored.tensors[name][0], stored.bits(name)[0]) for name in stored if name != FLOWER_STATE}
+    contents = NamedTensors(written(arrays).raw)
+    contents.fingerprints()  # Hash the tensors before a caller can modify them.
+    return Weights(contents, weights.version, weights.epoch, weights.digest)

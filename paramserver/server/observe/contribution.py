@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from paramserver.model.fragments import fragmented_runs
 from paramserver.model.spec import Mode, ModelSpec
-from paramserver.model.versions import rests_on, whole_name
+from paramserver.model.versions import holds_state, rests_on, whole_name
 from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.observe.history import WINDOW_S, History
 from paramserver.server.observe.incidents import Incidents
@@ -155,7 +155,7 @@ class Contribution:
         """Yield the worker count and the published versions of each model, newest model first."""
         parts: dict[str, list[ModelRecord]] = {}
         for one in self._published():
-            if (whole := whole_name(one.spec.name)) != one.spec.name:
+            if (whole := whole_name(one.spec.name)) != one.spec.name and not holds_state(one.spec.name):
                 parts.setdefault(whole, []).append(one)
         models = [one for one in list(self._catalogue()) if not one.holds_version and not one.loading]
         runs = {spec.name: run for run, specs in fragmented_runs(one.spec for one in models).items() for spec in specs}

@@ -13,9 +13,11 @@ from flwr.serverapp import strategy as flwr
 from flwr.supercore.task_identity import TaskIdentity
 
 import paramserver
+from paramserver.cli import entry
 from paramserver.errors import FailedPrecondition, InvalidArgument, NonFinite, RankTaken
 from paramserver.flower import Durable
 from paramserver.lab.cluster import Cluster
+from paramserver.model.versions import FLOWER_STATE, state_name
 from tests.adapters.flower.app import regression
 
 ROUNDS = 4
@@ -221,6 +223,74 @@ def test_a_run_of_format_2_resumes(client):
         publisher.publish(paramserver.load_weights(FIXTURE.with_stem("flower-2")), version=2)
     start(Durable(resumed := Keeping(nested), "stored 2", servers=client))
     assert_restored(resumed)
+
+
+def test_a_run_of_format_3_resumes(client):
+    """The fixture has the tensors of both names."""
+    arrays = dict(paramserver.load_weights(FIXTURE.with_stem("flower-3")))
+    state = {FLOWER_STATE: arrays.pop(FLOWER_STATE)}
+    for name, tensors in (state_name("stored 3"), state), ("stored 3", arrays):
+        with paramserver.Publisher(client, name) as publisher:
+            publisher.publish(tensors, version=2)
+    start(Durable(resumed := Keeping(nested), "stored 3", servers=client))
+    assert_restored(resumed)
+
+
+def test_exports_and_subscribers_get_only_the_arrays(servers, client, tmp_path):
+    """The state would reveal the privacy noise. A new run does not have it among its weights, and an old one does."""
+    start(Durable(STRATEGIES["fixed"](), "private", servers=client), rounds=1)
+    with paramserver.Publisher(client, "private 2") as publisher:
+        publisher.publish(paramserver.load_weights(FIXTURE.with_stem("flower-2")), version=2)
+    for name in ("private", "private 2"):
+        assert entry.run(["model", "export", name, str(path := tmp_path / "e.safetensors"), "--servers", servers]) == 0
+        weights = paramserver.Subscriber(client, name).pull()
+        assert set(paramserver.load_weights(path)) == set(weights) == set(regression.initial())
+        assert len(weights.safetensors) < 1000
+    assert client.describe("private").published[-1].size < 1000  # NumPy's generator alone has 2,496 bytes.
+
+
+def test_a_round_whose_state_was_stored_without_its_arrays_is_repeated(client, monkeypatch):
+    """The ServerApp dies between the two writes of round 2. The next one stores another state for that round."""
+    publish = paramserver.Publisher.publish
+
+    def dying(publisher, weights, *, version):
+        if (publisher.name, version) == ("torn", 2):
+            raise Crash
+        return publish(publisher, weights, version=version)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(paramserver.Publisher, "publish", dying)
+        with pytest.raises(Crash):
+            start(Durable(flwr.FedAdam(), "torn", servers=client))
+    start(Durable(flwr.FedAdam(), "intact", servers=client), rounds=1)
+    torn, intact = (start(Durable(flwr.FedAdam(eta=0.5), name, servers=client)) for name in ("torn", "intact"))
+    assert torn == intact
+
+
+def test_the_state_follows_a_rollback_a_restore_and_a_deletion(tmp_path):
+    def durable(cluster):
+        return Durable(STRATEGIES["adaptive"](), "moved", servers=cluster.endpoints)
+
+    with Cluster(1) as cluster:
+        start(durable(cluster), rounds=3)
+        assert entry.run(["weights", "rollback", "moved", "--to", "2", "--servers", cluster.endpoints]) == 0
+        assert entry.run(["backup", "create", str(tmp_path), "--servers", cluster.endpoints]) == 0
+    with Cluster(1) as cluster, paramserver.connect(cluster.endpoints) as client:
+        assert entry.run(["backup", "restore", str(tmp_path), "--servers", cluster.endpoints]) == 0
+        assert start(durable(cluster), grid := Grid()) == start(STRATEGIES["adaptive"]())
+        assert grid.exchanges == 5
+        client.delete("moved")
+        assert state_name("moved") not in [one.name for one in client.models()]
+
+
+def test_arrays_with_the_state_of_another_server_app_are_rejected(client):
+    start(Durable(flwr.FedAvg(), "mixed", servers=client), rounds=1)
+    for name in (state_name("mixed"), "mixed"):
+        with paramserver.Publisher(client, name) as publisher:
+            tensors = paramserver.Subscriber(client, name).pull()
+            publisher.publish({key: value + (key == "w") for key, value in tensors.items()}, version=2)
+    with pytest.raises(FailedPrecondition, match="from different ServerApps"):
+        start(Durable(flwr.FedAvg(), "mixed", servers=client))
 
 
 class Series:

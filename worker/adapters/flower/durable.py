@@ -3,6 +3,9 @@
 Each round is published atomically as one version of the run's weights (P1 whole-versions). A lease ensures that only
 one process publishes the run (P3 one-publisher).
 
+The rest of a round, such as the generator of the privacy noise, must not reach readers. It is published first, as the
+same version of a part that only workers can read. A restart discards a version of that part that has no weights.
+
 A round is stored right after its aggregation, before any Flower client or `evaluate_fn` sees the new arrays. Otherwise,
 a restart could repeat a round whose result was already visible. With differential privacy, that would reveal two
 results for the same round.
@@ -25,19 +28,19 @@ from flwr.serverapp.strategy import Result, Strategy
 
 from paramserver.common.checksum import digest
 from paramserver.model.spec import NonFinite
+from paramserver.model.versions import FLOWER_STATE as STATE
+from paramserver.model.versions import state_name
 from paramserver.worker import errors
 from paramserver.worker.adapters.flower.state import StrategyState
 from paramserver.worker.adapters.flower.values import dumps, loads
 from paramserver.worker.adapters.run_identity import REOPENED, reject, resume_is_forced
 from paramserver.worker.api.client.client import Client, connect
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, RankTaken
-from paramserver.worker.publish.publisher import Publisher
-from paramserver.worker.publish.subscriber import Subscriber
+from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, RankTaken
+from paramserver.worker.publish.publisher import Publisher, read_stored, state_publisher
+from paramserver.worker.publish.subscriber import Weights
 from paramserver.worker.types.spec import check_name
 
-STATE = "paramserver.flower"
-"""The name of the extra tensor in each version. It holds all serialized state other than the global arrays."""
-FORMAT = 2
+FORMAT = 3
 HISTORIES = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
 RETRY_S = 0.5
 
@@ -53,7 +56,8 @@ class Durable(Strategy):
     """Wraps a Flower strategy, so that a restarted ServerApp resumes after the last aggregated round.
 
     Each round atomically stores the global arrays, the metrics, the strategy's attributes, the two configurations, and
-    the global random generators of Python and NumPy. Only one ServerApp at a time can write a run.
+    the global random generators of Python and NumPy. Only one ServerApp at a time can write a run. Exports,
+    subscribers and reader tokens get only the global arrays.
 
     Example:
         ```python
@@ -153,19 +157,23 @@ class Durable(Strategy):
         about["initial"] = _digest(initial_arrays)
         log(INFO, "Starting %s, stored as %r:", state.kind, self.name)
         strategy.summary()
-        with self._connected() as client, self._publisher(client) as publisher:
+        with self._connected() as client, self._publisher(client) as publisher, contextlib.ExitStack() as stack:
+            first = self._resume(client, about, num_rounds, state, result)
+            states = stack.enter_context(state_publisher(client, publisher))
 
             def store(number: int) -> None:
                 histories = {one: getattr(result, one) for one in HISTORIES}
                 rest = about | {"order": list(result.arrays), "histories": histories, "state": state.capture()}
                 arrays = {key: _numpy(key, array) for key, array in result.arrays.items()}
+                rest["arrays"] = _digest(result.arrays)
+                states.publish({STATE: np.frombuffer(dumps(rest, STATE), np.uint8)}, version=number)
                 try:
-                    publisher.publish(arrays | {STATE: np.frombuffer(dumps(rest, STATE), np.uint8)}, version=number)
+                    publisher.publish(arrays, version=number)
                 except errors.NonFinite as error:
                     hint = "the round was not stored; if that is intended, pass non_finite=NonFinite.ALLOW to Durable"
                     raise errors.NonFinite(error.cause, hint, tensor=error.tensor) from None
 
-            if (first := self._resume(client, about, num_rounds, state, result)) is None:
+            if first is None:
                 store(first := 0)
             _started.add((client.cluster, self.name))
             last, failure = first, ""
@@ -233,8 +241,8 @@ class Durable(Strategy):
         """
         if not (published := client.describe(self.name).published):
             return None
-        weights = Subscriber(client, self.name).pull(version=published[-1].version)
-        stored = loads(weights[STATE].tobytes()) if STATE in weights else None
+        weights = read_stored(client, self.name, published[-1])
+        stored = _stored_state(client, self.name, weights)
         if problem := _mismatch(stored, about):
             raise FailedPrecondition(f"cannot resume {self.name!r}: {problem}", "use another name for a new run")
         if weights.version > num_rounds:
@@ -242,6 +250,7 @@ class Durable(Strategy):
             raise FailedPrecondition(cause, "raise num_rounds, or use another name for a new run")
         assert stored is not None
         arrays = ArrayRecord({key: Array(weights[key]) for key in stored["order"]})
+        _check_pair(self.name, weights.version, stored, arrays)
         if weights.version == num_rounds and not resume_is_forced() and about["initial"] != _digest(arrays):
             # The user may change a setting when resuming. If all rounds are already complete, however, a changed
             # setting indicates a new experiment that reuses the name.
@@ -292,6 +301,29 @@ class _SeededGrid:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._grid, name)
+
+
+def _stored_state(client: Client, name: str, weights: Weights) -> dict[str, Any] | None:
+    """Return the state of the round whose arrays are `weights`, or None if it has none."""
+    if STATE not in weights:
+        try:
+            versions = {one.version: one for one in client.describe(state_name(name)).published}
+        except NotFound:
+            return None
+        if weights.version not in versions:
+            return None
+        weights = read_stored(client, state_name(name), versions[weights.version])
+    stored: dict[str, Any] = loads(weights[STATE].tobytes())
+    return stored
+
+
+def _check_pair(name: str, number: int, stored: dict[str, Any], arrays: ArrayRecord) -> None:
+    """A ServerApp that was paused between the two writes of a round could add its arrays to a successor's state."""
+    if stored.get("arrays") not in (None, _digest(arrays)):
+        raise FailedPrecondition(
+            f"cannot resume {name!r}: round {number} has arrays and state from different ServerApps",
+            "return to the previous round with paramserver weights rollback",
+        )
 
 
 def _exchange(grid: Grid, messages: Iterable[Message], timeout: float) -> list[Message]:

@@ -20,7 +20,7 @@ from typing import Any
 from paramserver.common.conditions import BUSY
 from paramserver.model.fragments import fragment_name
 from paramserver.model.spec import Mode
-from paramserver.model.versions import part_name
+from paramserver.model.versions import part_name, state_name
 from paramserver.worker.api.arguments import check_version
 from paramserver.worker.api.model.creation import ModelCreator
 from paramserver.worker.checkpoint import files
@@ -484,6 +484,9 @@ class ModelAdmin:
             if found.spec.mode is not Mode.PUBLISHED:
                 await delete_constants(self._catalogue, name, saver.lowest_version, force=force)
             if found.spec.mode is Mode.PUBLISHED:
+                with contextlib.suppress(NotFound):
+                    # Without the weights, a publisher that still holds this part can no longer complete a version.
+                    await self._catalogue.delete(await self._catalogue.describe(state_name(name)), force=True)
                 with contextlib.suppress(NotFound):
                     for part in itertools.count():
                         await self._catalogue.delete(await self._catalogue.describe(part_name(name, part)), force=force)
