@@ -38,6 +38,7 @@ from paramserver.server.rpc.reader.reads import (
     too_large_for_one_response,
 )
 from paramserver.server.rpc.reader.replicas import Progress, Replicas, Wanted
+from paramserver.server.security.readers import check_read
 from paramserver.server.security.tokens import check_model
 from paramserver.v1.reader_pb2 import GetRowsRequest, GetTensorsRequest
 from paramserver.wire.methods import Method
@@ -256,6 +257,7 @@ def _readable(name: str, found: Found) -> NamedModel:
     if model.spec.mode is Mode.PUBLISHED:
         message = f"{name!r} holds published weights, which this call cannot read"
         raise Refusal(Reason.CONFLICT, message, field="model", hint="use the Python client, or an export")
+    check_read(model.spec)
     if not found.open:
         raise Refusal(Reason.NOT_OPEN, f"model {name!r} has no initial values yet", retry_after_ms=100)
     return model
@@ -268,6 +270,7 @@ def _progress_if_readable(stream: _Stream, name: str, model: NamedModel) -> Prog
         return opened.progress if opened.progress.model == model.model else None
     try:
         check_model(name, model.spec.mode)
+        check_read(model.spec)
         return _progress(stream, name, model)
     except Refusal:
         return None
