@@ -19,6 +19,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import TypeVar
@@ -29,6 +30,7 @@ from paramserver.lab.host_links import HostLinks
 from paramserver.lab.hosts import Hosts
 from paramserver.lab.lines import SocketFolder
 from paramserver.lab.links.control import Links
+from paramserver.net import same_user
 from paramserver.processes.child import Child, completed
 from paramserver.processes.errors import DeadlinePassed, ProcessError
 from paramserver.processes.patience import Patience
@@ -59,6 +61,9 @@ class ServerOptions:
 
     `disk_mb_per_s` has the write rates of the disks of nodes 1, 2 and so on, and further nodes get the last rate.
     `disk_mb` is the capacity of each disk. Both turn on `--fault-injection`, and 0 means unlimited.
+
+    `private` admits only this user's processes to the servers and the proxy. Every command must set it, because its
+    cluster may hold the user's models. Other users cannot reach the servers in network namespaces anyway.
     """
 
     token: str = ""
@@ -66,6 +71,7 @@ class ServerOptions:
     environment: Mapping[str, str] = field(default_factory=dict)
     zones: Mapping[int, str] = field(default_factory=dict)
     metrics: bool = False
+    private: bool = False
     disk_mb_per_s: tuple[float, ...] = ()
     disk_mb: int = 0
     ready_timeout_s: float = READY_TIMEOUT_S
@@ -136,6 +142,8 @@ class Cluster:
         if hosts is not None and (links or faults or self.options.metrics):
             raise ValueError("links, faults and metrics need servers on loopback, so they cannot be used with hosts")
         self._hosts = None if hosts is None else HostLinks(hosts)
+        self._admission = same_user.by_default() if self.options.private and hosts is None else {}
+        """The environment that keeps other users out."""
         self._temporary = folder is None and not keep
         self.folder = Path(tempfile.mkdtemp(prefix="paramserver-")) if folder is None else folder
         self.folder.mkdir(parents=True, exist_ok=True)
@@ -177,7 +185,7 @@ class Cluster:
                 known,
                 peer_addresses=self._peer_addresses,
                 sockets=self._sockets,
-                start=self.start_child,
+                start=partial(self.start_child, environment=self._admission),
                 seed=seed,
             )
         self.servers: dict[int, Child] = {
@@ -398,7 +406,7 @@ class Cluster:
         log = self.folder / f"server-{node}.log"
         if self._hosts is not None:
             command = self._hosts.server_command(node, command)
-        environment = self.options.environment
+        environment = {**self._admission, **self.options.environment}
         if self._faults:
             rate = (0.0, *self.options.disk_mb_per_s[:node])[-1]
             limits = {"bytes_per_s": rate * 1e6, "capacity_bytes": self.options.disk_mb * 10**6}

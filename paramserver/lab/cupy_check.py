@@ -13,7 +13,7 @@ import cupy
 import numpy as np
 import numpy.typing as npt
 
-from paramserver.lab.cluster import Cluster
+from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.numerics.optimizers import sgd
 from paramserver.worker import device as devices
 from paramserver.worker.api.client.client import Client, connect
@@ -50,7 +50,7 @@ CASES = (
 
 def check(number: int) -> Iterator[tuple[str, str]]:
     """Yield the name of each case and its problem, which is empty if it passed. Raises ProcessError."""
-    with Cluster(1) as cluster, connect(cluster.endpoints) as client:
+    with Cluster(1, options=ServerOptions(private=True)) as cluster, connect(cluster.endpoints) as client:
         for case in CASES:
             try:
                 problem = _compare_with_numpy(client, case, number)

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from paramserver.lab.cluster import Cluster
+from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.adapters.pytorch.optimizer.api import DistributedOptimizer
 from paramserver.worker.adapters.pytorch.run.api import Run
 from paramserver.worker.adapters.pytorch.run.store.slots import Buffer
@@ -53,7 +53,7 @@ def check(device: torch.device) -> Iterator[tuple[str, str]]:
     cases: dict[str, Callable[..., str]] = {case.name: functools.partial(_run, case) for case in CASES}
     if release(torch.__version__) >= (2, 9):
         cases["Run"] = _resume
-    with Cluster(1) as cluster:
+    with Cluster(1, options=ServerOptions(private=True)) as cluster:
         for number, (name, run) in enumerate(cases.items()):
             try:
                 problem = run(device, name=f"check{number}", servers=cluster.endpoints)

@@ -96,6 +96,8 @@ class NodeConfig:
     allow_remote: bool = False
     """Allow binding an address other than loopback without TLS. Anyone who can reach it can read and change all data.
     """
+    same_user: bool = False
+    """Admit only the processes of the user who runs this server. All addresses must be loopback."""
     tls: Tls | None = None
     """This node's certificate and the cluster's CA. Either all nodes use TLS, or none does."""
     require_tls: bool = False
@@ -211,7 +213,7 @@ class NodeConfig:
 
     def validate(self) -> list[str]:
         """Return all problems of this configuration, one line each."""
-        problems = [*self._identity_problems(), *self._address_problems()]
+        problems = [*self._identity_problems(), *self._address_problems(), *self._same_user_problems()]
         if not self.data_dir:
             problems.append("data_dir is missing: choose a directory for this node's log and snapshots")
         if not LEASE_MS_MIN <= self.lease_ms <= LEASE_MS_MAX:
@@ -383,6 +385,14 @@ class NodeConfig:
         if self.require_tls and self.tls is None:
             problems.append("require_tls needs certificates: set tls_ca, tls_cert and tls_key")
         return problems
+
+    def _same_user_problems(self) -> list[str]:
+        binds = (self.bind, self.peer_listen, self.lane_listen, self.metrics_listen) if self.same_user else ()
+        return [
+            f"same_user admits only processes of this machine, and {bind} is not loopback; change one of the two"
+            for bind in binds
+            if (host := split_address(bind)) is not None and not is_loopback(host[0])
+        ]
 
     def _time_problems(self) -> list[str]:
         if self.heartbeat_ms < 1 or self.election_timeout_ms < 1:

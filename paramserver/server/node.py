@@ -117,6 +117,7 @@ class Node:
         self._services = services
         sockets = sockets or SocketSecurity(None)
         self._certificates = sockets.certificates
+        self._admits = sockets.admits
         tokens = tokens or Tokens()
         self._wall = tokens.wall
         self._open_channel = open_channel = partial(open_async_channel, certificates=sockets.certificates)
@@ -188,7 +189,7 @@ class Node:
         )
         limits = config.limits()
         limits = replace(limits, connections_max=file_limit.for_clients(limits.connections_max))
-        secure = sockets.accepted_lane if sockets.certificates is not None else None
+        secure = sockets.accepted_lane if sockets.certificates is not None or config.same_user else None
         self._lane_listener = LaneListener(
             lanes_max=file_limit.for_lanes(limits.streams_max),
             stall_ms=limits.reader_timeout_ms,
@@ -478,6 +479,7 @@ class Node:
                 metrics=metrics,
                 disk=disk,
                 names=config.host_names,
+                admits=self._admits,
             )
         except OSError as error:
             raise CannotStart(

@@ -25,6 +25,7 @@ from paramserver.consensus.transport.grpc.arguments import server_options
 from paramserver.consensus.transport.options import TransportOptions
 from paramserver.logs import log_to_stderr
 from paramserver.net import tls
+from paramserver.net.same_user import VARIABLE, SameUser
 from paramserver.numerics import kernels
 from paramserver.server import file_limit, listening
 from paramserver.server.config import NodeConfig
@@ -40,6 +41,7 @@ from paramserver.server.security.credentials import credentials
 from paramserver.server.security.gate import Gate
 from paramserver.server.security.sockets import SocketSecurity
 from paramserver.server.security.tokens import Tokens
+from paramserver.server.security.user_gate import user_gates
 from paramserver.server.start_errors import CannotStart, NewCredentials, bind
 from paramserver.server.waiting_room import get_number
 from paramserver.text import escape
@@ -145,7 +147,7 @@ async def _serve(config: NodeConfig) -> int:
         loop.add_signal_handler(signal.SIGINT, stop.set)
     try:
         certificates = tls.certificates(config.tls)
-        sockets = SocketSecurity(certificates)
+        sockets = SocketSecurity(certificates, _same_user(config))
         if certificates is not None:
             handshakes.follow(lambda problem: loop.call_soon_threadsafe(sockets.tell, problem))
         shown = None if certificates is None else partial(credentials, certificates, config.address)
@@ -186,8 +188,9 @@ async def _serve_directory(
     gate = Gate(tokens, secured=sockets.certificates is not None, tell=sockets.tell)
     recovery = RecoveryMeter(config.node)
     services = ServiceTable()
+    interceptors = (*user_gates(sockets, config.bind), recovery, gate)
     server = grpc.aio.server(
-        handlers=(services,), options=arguments, maximum_concurrent_rpcs=CALLS_MAX, interceptors=(recovery, gate)
+        handlers=(services,), options=arguments, maximum_concurrent_rpcs=CALLS_MAX, interceptors=interceptors
     )
     bind(server, config.bind, shown)
     filesystem = filesystem_for(config) if injection is None else injection.filesystem(filesystem_for(config))
@@ -223,6 +226,16 @@ async def _serve_directory(
         await asyncio.to_thread(disk.set_aside, config, excluded)
     finally:
         disk.lock.release()
+
+
+def _same_user(config: NodeConfig) -> SameUser | None:
+    try:
+        return SameUser() if config.same_user else None
+    except OSError as error:
+        raise CannotStart(
+            f"cannot keep other users out (--same-user): {error}; if you trust all users of this machine, set "
+            f"{VARIABLE}=false"
+        ) from None
 
 
 def _injection(config: NodeConfig) -> Injection | None:

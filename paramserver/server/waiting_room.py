@@ -27,6 +27,7 @@ from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.security.gate import Gate
 from paramserver.server.security.sockets import SocketSecurity
 from paramserver.server.security.tokens import Tokens
+from paramserver.server.security.user_gate import user_gates
 from paramserver.server.start_errors import NewCredentials, bind
 from paramserver.v1 import paramserver_pb2 as pb
 
@@ -83,7 +84,8 @@ async def _wait(config: NodeConfig, stop: asyncio.Event, sockets: SocketSecurity
     services.add(*waiting.handlers())
     gate = Gate(Tokens(), secured=certificates is not None, tell=sockets.tell)
     options = {**dict(server_options()), "grpc.max_receive_message_length": MESSAGE_BYTES_MAX}
-    server = grpc.aio.server(handlers=(services,), options=list(options.items()), interceptors=(gate,))
+    interceptors = (*user_gates(sockets, config.bind), gate)
+    server = grpc.aio.server(handlers=(services,), options=list(options.items()), interceptors=interceptors)
     bind(server, config.bind, shown)
     await server.start()
     try:

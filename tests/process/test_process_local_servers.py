@@ -23,6 +23,8 @@ from paramserver.cli.jobs.launcher.children import RESTARTS_MAX
 from paramserver.cli.jobs.launcher.servers import STATE_FILE
 from paramserver.processes.child import tied
 from paramserver.processes.ports import ReservedPorts
+from paramserver.wire.methods import Method
+from tests.process.other_user import call_as_other_user, needs_root
 
 PARAMSERVER = (sys.executable, "-m", "paramserver")
 ENVIRONMENT = {
@@ -158,6 +160,19 @@ def test_job_resumes_on_new_ports_after_launcher_is_killed(launch: Start, tmp_pa
     with np.load(tmp_path / "saved.npz") as saved:
         assert saved["w"].tolist() == [5.0] * 4
     assert clean_stops(tmp_path / "run") == [2, 2, 2]
+
+
+@needs_root
+def test_another_user_reaches_neither_the_servers_nor_the_runs(launch: Start, tmp_path: Path) -> None:
+    """The directory exists, and is open to all users. The own user's commands need only the addresses."""
+    (tmp_path / "run").mkdir(0o755)
+    job = launch("--", *IDLE)
+    servers = job.expect(r"paramserver status --servers (\S+)")[1]
+    job.expect("waits")
+    for address in servers.split(","):
+        assert call_as_other_user(address, Method.LIST_MODELS).startswith("UNAUTHENTICATED")
+    assert subprocess.run([*PARAMSERVER, "model", "list", "--servers", servers]).returncode == 0
+    assert {path.stat().st_mode & 0o77 for path in (tmp_path / "run").iterdir() if path.is_dir()} == {0}
 
 
 def test_server_restarts_do_not_count_toward_max_restarts(launch: Start) -> None:

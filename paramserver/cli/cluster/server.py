@@ -123,6 +123,7 @@ SECURITY = _section(
     "security",
     Flag("--require-tls", "fail to start without certificates"),
     Flag("--allow-remote", "allow binding a non-loopback address without TLS; only for trusted networks"),
+    Flag("--same-user", "on loopback, admit only the processes of the user who runs this server"),
     _ms("--token-trust-ms", "how long to accept access tokens while cut off from the metadata group's leader, which "
         "may have revoked them; 0 means no limit", 0),
     Flag("--identity-percent", "share of the stream, pull, call and connection limits that one token (or else one "

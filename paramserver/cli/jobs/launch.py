@@ -165,7 +165,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
             warm=not values["cold_restarts"],
             watchdog_s=values["watchdog"],
             memory=memory.paths,
-            storage=os.path.abspath(os.path.join(local, "runs")) if local and not place.hosts else "",
+            storage=_storage_in(local) if local and not place.hosts else "",
         )
         stack.enter_context(interruptible())
         services: list[ChildService] = []
@@ -258,6 +258,11 @@ def _server_flags(values: flags.Values) -> tuple[str, ...]:
 def folder(path: str, flag: str) -> Path:
     """Create the directory if it does not exist, with access only for its owner. Errors mention `flag`."""
     return paths.made(Path(path), f"{flag} '{escape(path)}'", mode=0o700)
+
+
+def _storage_in(local: str) -> str:
+    """Create the directory for the files of runs, which must be private even if other users can enter `local`."""
+    return os.path.abspath(folder(os.path.join(local, "runs"), "--local-servers"))
 
 
 def _not_a_program(word: str) -> str:

@@ -14,7 +14,7 @@ from paramserver.cli.flags import Flag
 from paramserver.cli.text import escape
 from paramserver.common import rehearsal
 from paramserver.common.listing import listed
-from paramserver.lab.cluster import Cluster
+from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.scripts import comparison, resuming
 from paramserver.lab.scripts.comparison import Items
 from paramserver.lab.scripts.script import HANG_S, RUN_DIRECTORY, START_S, Recording, Script, Trace, hang, launcher_of
@@ -88,7 +88,7 @@ def _launch(values: flags.Values, title: str, kills: list[tuple[int, int, bool]]
     print(title, flush=True)
     script, own = script_of(values), ("--cold-restarts", "--max-restarts", str(len(kills)))
     try:
-        with Cluster(1) as cluster:
+        with Cluster(1, options=ServerOptions(private=True)) as cluster:
             recording = Recording(cluster.folder.absolute())
             launcher = launcher_of(script, cluster, *own, steps=values["steps"], kills=kills)
             try:

@@ -113,6 +113,7 @@ def run_stage(
     options = ServerOptions(
         flags=(*flags_of(plan), *server_flags),
         environment=environment or {},
+        private=True,
         disk_mb_per_s=plan.disk_mb_per_s,
         disk_mb=plan.disk_mb,
         ready_timeout_s=READY_TIMEOUT_S + plan.extra_s,

@@ -114,7 +114,7 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
     def repeat(number: int, wanted: Trace) -> Trace:
         assert options.script is not None
         tell(f"running the script without faults{' again' * (number > 1)}, to compare the weights")
-        servers = ServerOptions(flags=(*flags_of(plan), *options.server_flags))
+        servers = ServerOptions(flags=(*flags_of(plan), *options.server_flags), private=True)
         with Cluster(plan.nodes, folder=folder / f"stage-undisturbed-{number}", options=servers) as cluster:
             return script_verdict.undisturbed(ScriptLoad(cluster, plan, options.script, Observed()), wanted)
 

@@ -102,7 +102,7 @@ def drive(options: Options, scenario: Callable[[Path], OutcomeT]) -> OutcomeT:
 def new_cluster(options: Options, folder: Path, reporter: Reporter) -> Cluster:
     """Return the demo's cluster, whose servers start when its `with` block is entered."""
     reporter.event(f"starting {SERVERS} servers and {WORKERS} workers on this machine")
-    return Cluster(SERVERS, folder=folder, options=ServerOptions(flags=options.server_flags))
+    return Cluster(SERVERS, folder=folder, options=ServerOptions(flags=options.server_flags, private=True))
 
 
 class Run(ABC):

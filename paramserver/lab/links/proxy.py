@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import random
 import socket
 from collections import Counter
@@ -23,6 +24,7 @@ from typing import Any, TypeAlias
 from paramserver.lab.links.conditions import Condition
 from paramserver.lab.links.connection import Connection
 from paramserver.lab.links.reactor import READ, WRITE, Reactor
+from paramserver.net.same_user import VARIABLE, SameUser
 
 Pair: TypeAlias = tuple[int, int]
 BACKLOG = 128
@@ -31,8 +33,10 @@ CLEAR = Condition()
 
 
 class Proxy:
-    def __init__(self, reactor: Reactor, seed: int = 0) -> None:
+    def __init__(self, reactor: Reactor, seed: int = 0, same_user: SameUser | None = None) -> None:
         self._reactor = reactor
+        self._same_user = same_user
+        """The servers see only the proxy's own connections, so the proxy must keep other users out itself."""
         self._draws = random.Random(seed)
         self._conditions: dict[Pair, Condition] = {}
         self._connections: dict[Pair, set[Connection]] = {}
@@ -61,6 +65,9 @@ class Proxy:
         try:
             near, _ = listener.accept()
         except OSError:
+            return
+        if self._same_user is not None and not self._same_user.admits(near):
+            near.close()
             return
         self._opened[pair] += 1
         connection = Connection(
@@ -173,7 +180,7 @@ class Control:
 def serve(control: str, seed: int) -> None:
     """Run the proxy until the process is killed."""
     reactor = Reactor()
-    proxy = Proxy(reactor, seed)
+    proxy = Proxy(reactor, seed, SameUser() if os.environ.get(VARIABLE) in ("true", "1") else None)
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     listener.bind(control)
     listener.listen(BACKLOG)

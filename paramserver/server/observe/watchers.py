@@ -10,6 +10,7 @@ import base64
 import hashlib
 import json
 import re
+import socket
 import time
 from collections.abc import Awaitable, Callable, Container
 from importlib import resources
@@ -29,7 +30,7 @@ PAGE = "page.html"
 class Watchers:
     """The HTTP server for monitoring.
 
-    `names` holds the host names under which browsers may open the page.
+    `names` holds the host names under which browsers may open the page. `admits` returns whether to serve a connection.
 
     Raises:
         OSError: The address cannot be bound.
@@ -46,6 +47,7 @@ class Watchers:
         metrics: Metrics,
         disk: DiskSpace,
         names: Container[str],
+        admits: Callable[[socket.socket], bool],
     ) -> None:
         self._metrics = metrics
         self._readiness = readiness
@@ -65,6 +67,8 @@ class Watchers:
             },
             browsed=("/", "/state"),
             names=names,
+            hint="use its IP address or a name listed in --members",
+            admits=admits,
         )
         self._server.bind(address)
 

@@ -1,7 +1,7 @@
 """Applies mutual TLS to a server's connections to other nodes and to the data connections (lanes) of workers.
 
 Both ends present a certificate, and a connection between nodes requires node certificates. Each distinct failure is
-logged at most once every TOLD_S seconds.
+logged at most once every TOLD_S seconds. With `--same-user`, the connections of other users are closed first.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import ssl
 import time
 
 from paramserver.net import flow, tls, tls_problems, tls_socket
+from paramserver.net.same_user import SameUser
 
 log = logging.getLogger("paramserver")
 
@@ -24,9 +25,19 @@ TOLD_MAX = 1024
 class SocketSecurity:
     """Implements `paramserver.consensus.transport.security.Security`. Without `certificates`, it uses plain text."""
 
-    def __init__(self, certificates: tls.Certificates | None) -> None:
+    def __init__(self, certificates: tls.Certificates | None, same_user: SameUser | None = None) -> None:
         self.certificates = certificates
+        self.same_user = same_user
         self._told: dict[str, float] = {}
+
+    def admits(self, connection: socket.socket) -> bool:
+        """Return whether the user at the other end of an accepted connection may use this server."""
+        return self.same_user is None or self.same_user.admits(connection)
+
+    def _check_user(self, connection: socket.socket) -> None:
+        if not self.admits(connection):
+            connection.close()
+            raise ConnectionRefusedError("the connection belongs to another user, or has been closed")
 
     async def dialled(self, connection: socket.socket, host: str) -> socket.socket:
         if self.certificates is None:
@@ -34,6 +45,7 @@ class SocketSecurity:
         return await self._secured(connection, f"the node at {_other(connection)}", self.certificates.name_of(host))
 
     async def accepted(self, connection: socket.socket) -> socket.socket:
+        self._check_user(connection)
         if self.certificates is None:
             return connection
         other = _other(connection)
@@ -49,6 +61,7 @@ class SocketSecurity:
         """Secure a lane. Any client certificate is accepted, because the client identifies itself with a key after the
         TLS handshake.
         """
+        self._check_user(connection)
         if self.certificates is None:
             return connection
         return await self._secured(connection, f"the client at {_other(connection)}", None)

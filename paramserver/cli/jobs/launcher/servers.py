@@ -1,7 +1,8 @@
 """Runs the three loopback servers of `paramserver launch --local-servers DIR`.
 
 The launcher writes to DIR only if it is empty or contains the state file of an earlier launch. Only one launcher at a
-time can run a given cluster. No server outlives the launcher (see `paramserver.processes.child`).
+time can run a given cluster. No server outlives the launcher (see `paramserver.processes.child`). The servers admit
+only the processes of the launcher's user.
 
 This module must not start threads or import gRPC, because the launcher forks its workers.
 """
@@ -25,6 +26,7 @@ from paramserver.cli.jobs.launcher.children import Servers, server_process
 from paramserver.cli.jobs.launcher.job import Job
 from paramserver.cli.jobs.launcher.workers import how_it_ended
 from paramserver.common.atomic_files import NEW, write_atomically
+from paramserver.net import same_user
 from paramserver.processes.child import Child
 from paramserver.processes.errors import ProcessError
 from paramserver.processes.ports import ReservedPorts
@@ -76,8 +78,9 @@ class LocalServers:
         self._addresses = [f"{ReservedPorts.host}:{port}" for port in self._state.ports]
         self.endpoints = ",".join(self._addresses)
         flags = ["--token", self._state.token, *flags]
+        settings = {**_NOT_INHERITED, "SAME_USER": same_user.by_default()[same_user.VARIABLE]}
         self._servers = {
-            node: server_process(node, self._addresses, self._directory / f"node-{node}", flags, _NOT_INHERITED)
+            node: server_process(node, self._addresses, self._directory / f"node-{node}", flags, settings)
             for node in range(1, NODES + 1)
         }
         self._children = Servers(list(self._servers.values()), say)
