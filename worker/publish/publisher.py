@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from paramserver.common.names import NAME_CHARACTERS_MAX
 from paramserver.model.spec import NonFinite
-from paramserver.model.versions import PARTS, PARTS_MAX, SEPARATOR, may_be_published, state_name, whole_name
+from paramserver.model.versions import PARTS, PARTS_MAX, SEPARATOR, may_be_published, whole_name
 from paramserver.worker.api.arguments import check_version
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S
 from paramserver.worker.cluster.catalogue import PublishedVersion
@@ -245,14 +245,13 @@ class Publisher:
             raise Closed(f"the publisher of {self.name!r} is closed", "create a new Publisher")
 
 
-def state_publisher(client: Client, weights: Publisher) -> Publisher:
-    """Return a publisher for the training state of `weights`, which readers do not get. Publish each state first.
+def discard_parts(client: Client, weights: Publisher) -> None:
+    """Discard the versions of parts that `weights` has not published, and end the leases on all parts.
 
-    This ends a previous publisher's lease on the state, and discards a state whose weights were never published.
+    Raises FailedPrecondition while the leader has never heard from one of the servers.
     """
     discarding = cast(Publishing, weights._core).discard_parts()
     client._calls.result(client._calls.start(discarding, None, f"publisher of {weights.name!r}"))
-    return Publisher(client, state_name(weights.name))
 
 
 def read_stored(client: Client, name: str, version: PublishedVersion) -> Weights:

@@ -249,8 +249,7 @@ def test_exports_and_subscribers_get_only_the_arrays(servers, client, tmp_path):
     assert client.describe("private").published[-1].size < 1000  # NumPy's generator alone has 2,496 bytes.
 
 
-def test_a_round_whose_state_was_stored_without_its_arrays_is_repeated(client, monkeypatch):
-    """The ServerApp dies between the two writes of round 2. The next one stores another state for that round."""
+def die_between_the_writes_of_round_2(servers, monkeypatch):
     publish = paramserver.Publisher.publish
 
     def dying(publisher, weights, *, version):
@@ -261,10 +260,27 @@ def test_a_round_whose_state_was_stored_without_its_arrays_is_repeated(client, m
     with monkeypatch.context() as patch:
         patch.setattr(paramserver.Publisher, "publish", dying)
         with pytest.raises(Crash):
-            start(Durable(flwr.FedAdam(), "torn", servers=client))
+            start(Durable(flwr.FedAdam(), "torn", servers=servers))
+
+
+def test_a_round_whose_state_was_stored_without_its_arrays_is_repeated(client, monkeypatch):
+    """The next ServerApp has another setting, so it stores another state for that round."""
+    die_between_the_writes_of_round_2(client, monkeypatch)
     start(Durable(flwr.FedAdam(), "intact", servers=client), rounds=1)
     torn, intact = (start(Durable(flwr.FedAdam(eta=0.5), name, servers=client)) for name in ("torn", "intact"))
     assert torn == intact
+
+
+def test_a_round_without_its_arrays_is_repeated_while_a_server_is_missing(monkeypatch):
+    """After a restart of the cluster, the leader has never heard from server 3, and so cannot discard parts."""
+    with Cluster(3) as cluster:
+        die_between_the_writes_of_round_2(cluster.endpoints, monkeypatch)
+        for node in (1, 2, 3):
+            cluster.kill(node)
+        for node in (1, 2):
+            cluster.start_server(node, wait=False)
+        cluster.await_ready((1, 2))
+        assert list(start(Durable(flwr.FedAdam(eta=0.5), "torn", servers=cluster.endpoints))[1]) == [1, 2, 3, 4]
 
 
 def test_the_state_follows_a_rollback_a_restore_and_a_deletion(tmp_path):

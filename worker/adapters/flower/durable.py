@@ -36,7 +36,7 @@ from paramserver.worker.adapters.flower.values import dumps, loads
 from paramserver.worker.adapters.run_identity import REOPENED, reject, resume_is_forced
 from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, RankTaken
-from paramserver.worker.publish.publisher import Publisher, read_stored, state_publisher
+from paramserver.worker.publish.publisher import KEEP, Publisher, discard_parts, read_stored
 from paramserver.worker.publish.subscriber import Weights
 from paramserver.worker.types.spec import check_name
 
@@ -157,9 +157,13 @@ class Durable(Strategy):
         about["initial"] = _digest(initial_arrays)
         log(INFO, "Starting %s, stored as %r:", state.kind, self.name)
         strategy.summary()
-        with self._connected() as client, self._publisher(client) as publisher, contextlib.ExitStack() as stack:
+        with (
+            self._connected() as client,
+            self._publisher(client, self.name) as publisher,
+            contextlib.ExitStack() as stack,
+        ):
             first = self._resume(client, about, num_rounds, state, result)
-            states = stack.enter_context(state_publisher(client, publisher))
+            states = stack.enter_context(self._state_publisher(client, publisher))
 
             def store(number: int) -> None:
                 histories = {one: getattr(result, one) for one in HISTORIES}
@@ -215,11 +219,11 @@ class Durable(Strategy):
         return contextlib.nullcontext(self._servers) if isinstance(self._servers, Client) else connect(self._servers)
 
     @contextlib.contextmanager
-    def _publisher(self, client: Client) -> Iterator[Publisher]:
+    def _publisher(self, client: Client, name: str, keep: int = KEEP) -> Iterator[Publisher]:
         end, reported = time.monotonic() + self._wait_s, False
         while True:
             try:
-                publisher = Publisher(client, self.name, non_finite=self._non_finite)
+                publisher = Publisher(client, name, non_finite=self._non_finite, keep=keep)
                 break
             except RankTaken as taken:
                 if time.monotonic() >= end:
@@ -230,6 +234,19 @@ class Durable(Strategy):
                 time.sleep(RETRY_S)
         with publisher:
             yield publisher
+
+    @contextlib.contextmanager
+    def _state_publisher(self, client: Client, weights: Publisher) -> Iterator[Publisher]:
+        """Open the part with the state, and drop the state of a round whose arrays were never stored."""
+        with contextlib.suppress(FailedPrecondition):
+            discard_parts(client, weights)
+        # The state can be one round ahead of the arrays, so keep one more version of it.
+        with self._publisher(client, state_name(self.name), KEEP + 1) as states:
+            last = max((one.version for one in client.describe(self.name).published), default=0)
+            # A leader that cannot discard parts rolls back only this one.
+            if any(one.version > last for one in client.describe(states.name).published):
+                states.rollback(last)
+            yield states
 
     def _resume(
         self, client: Client, about: dict[str, Any], num_rounds: int, state: StrategyState, result: Result
