@@ -26,6 +26,7 @@ from paramserver.server.observe.runs import run_labels
 from paramserver.server.observe.steps import RANKS_MAX, StepFigures
 from paramserver.server.observe.streams import PARTITION_SERIES_MAX, progress_by_model
 from paramserver.server.shard.machine.state import Shard
+from paramserver.text import escape
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.offsets import Progress
 
@@ -302,7 +303,7 @@ def _streams(models: Mapping[str, Progress]) -> Iterator[Metric]:
     offsets, lags = {}, {}
     partitions = ((name, one) for name, progress in models.items() for one in progress.offsets)
     for name, partition in islice(partitions, PARTITION_SERIES_MAX):
-        labels = name, str(partition).encode(errors="backslashreplace").decode()  # A file's name need not be Unicode.
+        labels = name, escape(partition, None)  # Partitions that look the same once escaped share one series.
         offsets[labels], lags[labels] = models[name].offsets[partition], models[name].lag(partition)
     names = ["model", "partition"]
     yield _gauge("stream_offset", "The offset up to which the model has trained on this partition.", offsets, names)
@@ -399,7 +400,8 @@ class _One:
 
 
 def _labels(key: Any) -> tuple[str, ...]:
-    return key if isinstance(key, tuple) else (key,)
+    """Return the label values of a key. They may hold users' text, which Prometheus's format would not escape."""
+    return tuple(escape(value, None) for value in (key if isinstance(key, tuple) else (key,)))
 
 
 def _gauge(name: str, text: str, values: float | Mapping[Any, float], labels: Iterable[str] = ()) -> Metric:
@@ -435,5 +437,5 @@ def _histograms(
     family = HistogramMetricFamily(f"paramserver_{name}", text, labels=list(labels))
     bounds = [*map(str, limits), "+Inf"]
     for key, (counts, total) in values.items():
-        family.add_metric(key, list(zip(bounds, accumulate(counts), strict=True)), total)
+        family.add_metric(_labels(key), list(zip(bounds, accumulate(counts), strict=True)), total)
     return family
