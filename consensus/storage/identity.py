@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import threading
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import field
@@ -271,7 +272,7 @@ class NodeIdentity:
         if name and self.name not in ("", name):
             raise IdentityMismatch(
                 f"data directory {self._directory!r} belongs to the cluster {self.name!r}, not to {name!r}; start this "
-                f"server with its own directory, or with --cluster-name {self.name}"
+                f"server with its own directory, or with --cluster-name {shlex.quote(self.name)}"
             )
         if name and not self.name:
             self.name = name

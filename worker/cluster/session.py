@@ -26,6 +26,7 @@ import multiprocessing
 import os
 import re
 import secrets
+import shlex
 import stat
 import threading
 import weakref
@@ -308,7 +309,8 @@ def _read(path: Path) -> dict[str, Any] | None:
         mode = stat.S_IMODE(os.fstat(file).st_mode)
         if mode & 0o077:
             raise SessionFileError(
-                f"session file {path} has mode {mode:04o}: others may read its secret", f"chmod 600 {path}"
+                f"session file {path} has mode {mode:04o}: others may read its secret",
+                f"chmod 600 {shlex.quote(str(path))}",
             )
         data = os.read(file, FILE_BYTES_MAX + 1)
     finally:

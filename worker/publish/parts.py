@@ -16,13 +16,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import shlex
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import numpy as np
 
 from paramserver.common.checksum import digest
+from paramserver.common.shell import suggested_command
 from paramserver.model.spec import NonFinite
 from paramserver.model.versions import PARTS, part_name
 from paramserver.worker.cluster.catalogue import PublishedVersion
@@ -92,9 +92,9 @@ class PartPublishing:
                 if held:
                     log.warning("%s", cause)
                     continue
-                name = shlex.quote(self.name)
-                command = f"weights rollback {name} --to {visible}" if visible >= 0 else f"model delete {name}"
-                raise FailedPrecondition(cause, f"upgrade all servers, or run: paramserver {command}") from None
+                verb, flags = ("weights rollback", ["--to", str(visible)]) if visible >= 0 else ("model delete", [])
+                command = suggested_command(verb, self.name, *flags)
+                raise FailedPrecondition(cause, f"upgrade all servers, or run: {command}") from None
 
     async def _newest(self, name: str) -> tuple[int, bool]:
         """Return the newest version under `name` (-1 if there is none), and whether a publisher holds its lease."""

@@ -18,6 +18,7 @@ from paramserver.cli.connecting import connected, told
 from paramserver.cli.flags import Flag
 from paramserver.cli.models.models import say, say_if_missing
 from paramserver.cli.text import SENTENCE_MAX, escape, listing
+from paramserver.common.shell import suggested_command
 
 if TYPE_CHECKING:
     from paramserver.worker.api.client.client import Client
@@ -126,7 +127,8 @@ def _rollback(values: flags.Values) -> int:
     with connected(values) as client:
         # Check that the name exists. If it did not, the `Publisher` below would create it instead of failing.
         if is_run(client.describe(name).published):
-            hint = f"use `paramserver model rollback {escape(name)}@{values['to']}`"
+            command = suggested_command("model rollback", f"{name}@{values['to']}")
+            hint = f"use `{escape(command, None)}`"
             raise CommandError(f"{escape(name)} is a run, not published weights", hint, code=codes.REFUSED)
         with Publisher(client, name) as publisher:
             made = publisher.rollback(values["to"])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import shlex
 from collections.abc import Iterator
 from typing import Any
 
@@ -180,7 +181,8 @@ def delete_run(link: Link, name: str, storage: str | None, *, force: bool) -> No
     try:
         others = delete_files(files)
     except CheckpointError as error:
-        hint = f"check the storage and its permissions, and repeat the deletion with --storage {files.url}"
+        flag = f"--storage {shlex.quote(files.url)}"
+        hint = f"check the storage and its permissions, and repeat the deletion with {flag}"
         raise CheckpointError(f"the files of run {name!r} remain: {error.cause}", hint) from None
     if others:
         log.warning("%s remains, because it has files that are not the run's: %s", files.url, ", ".join(others))

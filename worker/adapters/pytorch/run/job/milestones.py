@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import math
+import shlex
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -74,7 +75,8 @@ class Milestones:
         message = "run %r is at step %d, but its milestone %r has step %d; %s"
         for one in self._to.store.versions if self._group.leads else ():
             for name in (name for name in one.names if one.step > step and moved in (None, name)):
-                advice = f"to continue from there, use `paramserver model rollback {self._to.name}@{name}`"
+                version = shlex.quote(f"{self._to.name}@{name}")
+                advice = f"to continue from there, use `paramserver model rollback {version}`"
                 log.warning(message, self._to.name, step, name, one.step, "this call replaces it" if moved else advice)
 
     def keep(
