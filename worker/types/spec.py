@@ -41,6 +41,13 @@ from paramserver.worker.types.param_groups import ParamGroups, grouped
 Shapes: TypeAlias = "Mapping[str, Sequence[int] | Any] | Sequence[TensorSpec]"
 """A mapping from names to shapes or arrays, in the model's order, or a sequence of `TensorSpec` objects."""
 
+USUAL_GRACE_MS = 1000
+"""The grace period that a model stores if `rounds()` names none.
+
+Waiting for live members is a request of each member, and not a part of the model. A stored run therefore opens with
+either setting, and on servers of any release.
+"""
+
 
 @dataclass(frozen=True, slots=True)
 class Bsp:
@@ -86,17 +93,19 @@ class Rounds:
 
     Attributes:
         min_workers: The minimum number of members in a round.
-        grace_ms: Milliseconds that a round waits for stragglers once `min_workers` are ready.
+        grace_ms: Milliseconds that a round waits for stragglers once `min_workers` are ready, or None if it waits
+            for all live members.
     """
 
     min_workers: int = 1
-    grace_ms: int = 1000
+    grace_ms: int | None = None
 
     def __str__(self) -> str:
-        return f"rounds(min_workers={self.min_workers}, grace={self.grace_ms / 1000:g})"
+        grace = "" if self.grace_ms is None else f", grace={self.grace_ms / 1000:g}"
+        return f"rounds(min_workers={self.min_workers}{grace})"
 
 
-def rounds(*, min_workers: int = 1, grace: float = 1.0) -> Rounds:
+def rounds(*, min_workers: int = 1, grace: float | None = None) -> Rounds:
     """Return the training mode for DiLoCo and local SGD.
 
     Members `join()`, take local steps, and `contribute()` the change of their weights as a pseudo-gradient. The servers
@@ -105,11 +114,15 @@ def rounds(*, min_workers: int = 1, grace: float = 1.0) -> Rounds:
     Args:
         min_workers: The minimum number of members in a round.
         grace: Seconds that a round waits for stragglers once `min_workers` are ready. Later contributions do not count.
+            By default, a round waits for every member whose lease is alive, for at most 20 s plus the time that the
+            slowest member's local steps took in earlier rounds.
 
     Raises:
         InvalidArgument: A value is out of range.
     """
     check_min_workers(min_workers)
+    if grace is None:
+        return Rounds(min_workers)
     if isinstance(grace, bool) or not isinstance(grace, int | float) or not 0 <= grace * 1000 <= GRACE_MS_MAX:
         raise InvalidArgument(f"grace {grace!r}", f"expected 0 to {GRACE_MS_MAX // 1000} seconds")
     return Rounds(min_workers, round(grace * 1000))
@@ -177,7 +190,7 @@ class Spec:
         ```
     """
 
-    __slots__ = ("_any_blocks", "_model")
+    __slots__ = ("_any_blocks", "_has_grace", "_model")
 
     def __init__(
         self,
@@ -248,6 +261,7 @@ class Spec:
         if problems := model.validate():
             raise InvalidArgument(listed(_named(problem, model) for problem in problems))
         self._any_blocks = block_bytes is None
+        self._has_grace = isinstance(mode, Rounds) and mode.grace_ms is not None
         self._model = model
 
     @classmethod
@@ -354,6 +368,11 @@ def check_trained(model: ModelSpec) -> None:
         )
 
 
+def has_grace(spec: Spec | None) -> bool:
+    """Return whether the caller has chosen a grace period for the rounds."""
+    return getattr(spec, "_has_grace", False)  # A pickled spec of an earlier release lacks the attribute.
+
+
 def check_mode(mode: object) -> None:
     """Raise InvalidArgument unless `mode` is a training mode or None."""
     if mode is not None and not isinstance(mode, Mode):
@@ -365,7 +384,7 @@ def _mode_fields(mode: Mode | None) -> tuple[Kind, int, int]:
     if isinstance(mode, Asynchronous):
         return Kind.ASP if mode.staleness is None else Kind.SSP, 1, 0
     if isinstance(mode, Rounds):
-        return Kind.ROUNDS, mode.min_workers, mode.grace_ms
+        return Kind.ROUNDS, mode.min_workers, USUAL_GRACE_MS if mode.grace_ms is None else mode.grace_ms
     return (Kind.ELASTIC, mode.min_workers, 0) if mode is not None and mode.elastic else (Kind.FIXED, 1, 0)
 
 
@@ -374,7 +393,7 @@ def mode_of(model: ModelSpec) -> Mode:
     if model.mode.asynchronous:
         return Asynchronous(model.staleness if model.mode is Kind.SSP else None)
     if model.mode is Kind.ROUNDS:
-        return Rounds(model.min_workers, model.grace_ms)
+        return Rounds(model.min_workers, None if model.grace_ms == USUAL_GRACE_MS else model.grace_ms)
     return Bsp(model.mode is Kind.ELASTIC, model.min_workers)
 
 

@@ -19,7 +19,7 @@ def values():
     table = paramserver.table(4, paramserver.rowwise_adagrad(0.1), max_rows=100)
     return {
         "optimizers": [getattr(paramserver, name)(0.1) for name in OPTIMIZERS],
-        "modes": [paramserver.bsp(), paramserver.asp(), paramserver.ssp(2), paramserver.rounds()],
+        "modes": [paramserver.bsp(), paramserver.asp(), paramserver.ssp(2), paramserver.rounds(grace=1)],
         "consistency": [paramserver.bounded(5), paramserver.LINEARIZABLE],
         "enums": [paramserver.Codec.BF16, paramserver.GradientCodec.INT8, paramserver.NonFinite.SKIP],
         "tensor": paramserver.TensorSpec("w", (2, 3)),

@@ -33,6 +33,8 @@ class ModelRounds:
     def __init__(self, handle: Handle, steps: ModelSteps) -> None:
         self._handle = handle
         self._steps = steps
+        self.has_grace = False
+        """Whether the handle was opened with an explicit grace period."""
 
     def join(self, timeout: float | None) -> Future[Tensors]:
         self._handle.check()
