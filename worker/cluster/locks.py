@@ -231,9 +231,12 @@ class Claim:
 class Party:
     """One participant's wait at a barrier. `party` holds random bytes that identify the participant."""
 
-    def __init__(self, catalogue: Catalogue, name: str, *, parties: int, step: int, party: bytes) -> None:
+    def __init__(self, catalogue: Catalogue, name: str, *, parties: int, step: int, party: bytes, job: int = 0) -> None:
+        """`job` is the ID of the newest model that the participant trains, or of its origin (L5 one-job)."""
         self._catalogue = catalogue
-        self._request = pb.ArriveRequest(name=name, step=step, parties=parties, party=party, client=catalogue._name)
+        self._request = pb.ArriveRequest(
+            name=name, step=step, parties=parties, party=party, client=catalogue._name, job=job
+        )
         self._waiting = ""
 
     def why(self) -> str:
@@ -246,3 +249,8 @@ class Party:
             request.roll, request.wait_ms = response.roll, POLL_MS
             self._waiting = f"{response.arrived} of {request.parties} parties have arrived: {response.clients}"
         return bool(request.roll)
+
+    async def adopt(self, job: int) -> None:
+        """Report the job of a participant that passed the barrier before it had a model."""
+        self._request.job, self._request.adopts = job, True
+        await _ask(self._catalogue, Method.ARRIVE, self._request)

@@ -209,7 +209,7 @@ class CatalogueLeader:
         """Handles the creation, loading and deletion of models."""
         self.rounds = RoundCoordinator(self)
         self.lock_leases = LockLeases(self, lambda: machine.locks)
-        self.barriers = Barriers(self, lambda: machine.locks)
+        self.barriers = Barriers(self, lambda: machine.locks, lambda: machine.models.values())
 
     # --- GroupListener
 

@@ -18,7 +18,7 @@ from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.locks.barriers import Arrival, BarrierParties
 from paramserver.server.catalogue.locks.records import AcquireLock, RaiseLockToken
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.features import LOCKS, nodes_without
+from paramserver.server.features import BARRIER_JOBS, LOCKS, nodes_without
 from paramserver.server.rpc.calls import Context, MethodHandlers
 from paramserver.server.rpc.catalogue import _caller, _length
 from paramserver.server.security.clock import ClusterClock
@@ -76,7 +76,11 @@ class LocksService:
         _within("parties", request.parties, 1, PARTIES_MAX)
         _length("party", request.party, PARTY_BYTES, PARTY_BYTES)
         await self._enable()
-        arrival = Arrival(name, request.step, request.parties, request.party, request.client, request.roll)
+        job = 0 if self._leader.lacking(BARRIER_JOBS) else request.job
+        if request.adopts:
+            await self._leader.barriers.adopt(name, job)
+            return pb.ArriveResponse(passed=True)
+        arrival = Arrival(name, request.step, request.parties, request.party, request.client, request.roll, job)
         meeting = await self._leader.barriers.arrive(arrival, request.wait_ms)
         if meeting is None:
             return pb.ArriveResponse(passed=True)
@@ -103,7 +107,7 @@ class LocksService:
             if passed is not None:
                 barrier.passed_step = passed.step
             for arrival in meeting.arrivals:
-                if passed is None or arrival.step > passed.step:
+                if not self._leader.barriers.has_passed(arrival):
                     barrier.waiting.add(client=arrival.client, step=arrival.step)
         return response
 

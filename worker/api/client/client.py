@@ -95,7 +95,16 @@ from paramserver.worker.transport.retry import CLOSE_TIMEOUT_S, TIMEOUT_S, Budge
 from paramserver.worker.transport.this_host import on_this_host
 from paramserver.worker.types.consistency import STALE_ADVICE, Consistency, check_consistency
 from paramserver.worker.types.param_groups import ParamGroups, checked_norm, plan_of
-from paramserver.worker.types.spec import Mode, Shapes, Spec, check_name, check_trained, codec_of, gradient_codec_of
+from paramserver.worker.types.spec import (
+    Mode,
+    Shapes,
+    Spec,
+    check_name,
+    check_trained,
+    codec_of,
+    gradient_codec_of,
+    has_grace,
+)
 
 T = TypeVar("T")
 
@@ -626,6 +635,9 @@ class Client(ClientLocks, ModelAdmin):
                 if first and model.rank is not None:
                     clocks, has_session = handle.engine.clocks, self._file is not None
                     any_rank.report(described, model.rank, before, launched, clocks, has_session=has_session)
+                if rank is not None or described.spec.mode is StoredMode.ROUNDS:
+                    await self._join_job(described)
+                components(model).rounds.has_grace = has_grace(spec)
                 if self._file is not None and model.rank is not None:
                     await asyncio.to_thread(self._file.note, name, model.rank)
             except asyncio.CancelledError:

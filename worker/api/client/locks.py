@@ -15,7 +15,7 @@ from types import TracebackType
 
 from paramserver.wire.locks import LEASE_MS_MAX, LEASE_MS_MIN, PARTIES_MAX, PARTY_BYTES
 from paramserver.worker.api.arguments import check_version
-from paramserver.worker.cluster.catalogue import METADATA_ONLY, Catalogue
+from paramserver.worker.cluster.catalogue import METADATA_ONLY, Catalogue, Description
 from paramserver.worker.cluster.locks import Claim, Party
 from paramserver.worker.concurrency.calls import Calls
 from paramserver.worker.concurrency.futures import Future, settled
@@ -31,6 +31,9 @@ from paramserver.worker.transport.retry import CLOSE_TIMEOUT_S, TIMEOUT_S_MAX, c
 from paramserver.worker.types.spec import check_name
 
 log = logging.getLogger("paramserver")
+
+JOBLESS_MAX = 16
+"""How many barriers a client remembers until it opens a model. Earlier ones belong to no job."""
 
 
 class _Lock:
@@ -297,6 +300,10 @@ class ClientLocks:
     _claims: frozenset[Claim] = frozenset()
     _repeated: frozenset[str] = frozenset()
     """The barriers for which this client has already logged the "already passed" warning."""
+    _job = 0
+    """The ID of the newest model that this client has opened for training, or of its origin (L5 one-job)."""
+    _jobless: tuple[tuple[str, Party], ...] = ()
+    """The latest barriers that this client has passed before it had a job."""
 
     def lock(self, name: str, *, lease: float | None = None, timeout: float | None = None) -> Lock:
         """Return a distributed lock. Acquire it with `with` or `Lock.acquire`.
@@ -317,7 +324,9 @@ class ClientLocks:
         """Wait until `parties` callers have reached this step of the barrier, or a later one.
 
         A process that dies and restarts counts once. If the barrier has already passed this step or a later one, the
-        call returns immediately. Each training run therefore needs its own barrier name.
+        call returns immediately. That holds only within one job, which the servers recognize by the model that its
+        clients train. A job that starts over with a new model waits again. A job without a model needs its own barrier
+        name.
 
         Args:
             name: 1 to 200 printable characters.
@@ -337,21 +346,32 @@ class ClientLocks:
         """
         return self._calls.result(self._start_barrier(name, parties, step, timeout))
 
+    async def _join_job(self, model: Description) -> None:
+        """Record that this client trains `model`. The barriers that it has passed so far belong to the same job."""
+        self._job = max(self._job, model.origin or model.model)
+        for _, party in self._jobless:
+            await party.adopt(self._job)
+        self._jobless = ()
+
     def _start_barrier(self, name: str, parties: int, step: int, timeout: float | None) -> Future[bool]:
         self._calls.check()
         check_name("name", name)
         check_version("step", step)
         if isinstance(parties, bool) or not isinstance(parties, int) or not 1 <= parties <= PARTIES_MAX:
             raise InvalidArgument(f"parties {parties!r}", f"expected a whole number from 1 to {PARTIES_MAX}")
-        party = Party(self._catalogue, name, parties=parties, step=step, party=secrets.token_bytes(PARTY_BYTES))
+        identity = secrets.token_bytes(PARTY_BYTES)
+        party = Party(self._catalogue, name, parties=parties, step=step, party=identity, job=self._job)
 
         async def work() -> bool:
             took_part = await party.wait()
+            if not self._job:
+                others = tuple(one for one in self._jobless if one[0] != name)
+                self._jobless = (*others, (name, party))[-JOBLESS_MAX:]
             if not took_part and name not in self._repeated:
                 self._repeated |= {name}
                 log.warning(
                     "barrier %r has already passed step %d, so this call does not wait; that is expected after a "
-                    "restart, but a new run needs a new barrier name",
+                    "restart, but a new run needs a new model or a new barrier name",
                     name,
                     step,
                 )

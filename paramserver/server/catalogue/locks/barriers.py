@@ -9,18 +9,23 @@ echoes the number in its next poll. The barrier passes when enough parties have 
 This keeps a restarted rank from counting twice. Suppose that a barrier needs two parties, and process A arrives and
 dies. When its replacement arrives, two parties are listed. However, A never echoes the new number, so the barrier keeps
 waiting.
+
+A passed step counts only for the job that passed it (L5 one-job). A job is identified by the newest model that its
+parties train. Model IDs only rise, so a job that starts over with a new model has a higher ID than the barrier's
+record, and a restarted worker does not. A job also ends when its model is deleted.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from dataclasses import field
+from collections.abc import Callable, Iterable
+from dataclasses import field, replace
 
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.locks.interface import WAIT_MS_MAX, LockLeader, Waiters
 from paramserver.server.catalogue.locks.records import Locks, PassBarrier
+from paramserver.server.catalogue.state import ModelRecord
 
 WAITING_MAX = 2048
 """The maximum number of waiting parties, over all barriers."""
@@ -38,6 +43,8 @@ class Arrival:
     party: bytes
     client: str
     roll: int = 0
+    job: int = 0
+    """The ID of the newest model that the party trains, or of that model's origin. It is 0 without a model."""
 
 
 @dataclass(slots=True)
@@ -61,9 +68,12 @@ class BarrierParties:
 
 
 class Barriers:
-    def __init__(self, leader: LockLeader, state: Callable[[], Locks]) -> None:
+    def __init__(
+        self, leader: LockLeader, state: Callable[[], Locks], models: Callable[[], Iterable[ModelRecord]]
+    ) -> None:
         self._leader = leader
         self._state = state
+        self._models = models
         self._rolls = 0
         self.meetings: dict[str, BarrierParties] = {}
         self.waiting = Waiters()
@@ -75,27 +85,34 @@ class Barriers:
     async def arrive(self, arrival: Arrival, wait_ms: int) -> BarrierParties | None:
         """Handle one poll. Return None if the barrier has passed, or else the waiting parties. Raises `Refusal`."""
         term, name = self._leader.require_leadership().term, arrival.name
-        if not self._passed(arrival):
+        if not self.has_passed(arrival):
             meeting = self._join(arrival, term)
 
             def has_news() -> bool:
                 asked = len(meeting.polls) >= meeting.parties and meeting.roll != arrival.roll
-                return asked or self._passed(arrival)
+                return asked or self.has_passed(arrival)
 
             try:
                 if (step := meeting.reached()) is not None:
-                    await self._leader.commit(PassBarrier(name, step, meeting.parties))
+                    await self._leader.commit(self._passing(name, step, meeting))
                 await self.waiting.until(has_news, wait_ms)
             except asyncio.CancelledError:
                 self._leave(arrival)
                 raise
-            if not self._passed(arrival):
+            if not self.has_passed(arrival):
                 return meeting
         self._leave(arrival)
         passed = self._state().barriers.get(name)
         if passed is not None and passed.step == arrival.step and passed.parties != arrival.parties:
             raise _disagreement(arrival, f"step {passed.step} was passed with parties={passed.parties}")
         return None
+
+    async def adopt(self, name: str, job: int) -> None:
+        """Assign a barrier to the job of a party that has passed it before opening a model. Raises `Refusal`."""
+        self._leader.require_leadership()
+        passed = self._state().barriers.get(name)
+        if passed is not None and passed.job < job:
+            await self._leader.commit(replace(passed, step=0, job=job))
 
     def drop_silent(self) -> None:
         """Drop the parties that have stopped polling. The leader calls this periodically."""
@@ -105,13 +122,30 @@ class Barriers:
                 if polled_ms < since_ms:
                     self._leave(arrival)
 
-    def _passed(self, arrival: Arrival) -> bool:
+    def has_passed(self, arrival: Arrival) -> bool:
+        """Return whether the party's job has passed the party's step."""
         passed = self._state().barriers.get(arrival.name)
-        return passed is not None and passed.step >= arrival.step
+        if passed is None or passed.step < arrival.step:
+            return False
+        # A party that was counted has passed, even if another party has deleted the job's model before this poll.
+        return 0 < arrival.roll == passed.roll or not self._is_of_later_job(arrival)
+
+    def _is_of_later_job(self, arrival: Arrival) -> bool:
+        passed = self._state().barriers.get(arrival.name)
+        if passed is None or not passed.job:
+            return False
+        if arrival.job not in (0, passed.job):
+            return arrival.job > passed.job
+        return all(passed.job != (model.origin or model.model) for model in self._models())
+
+    def _passing(self, name: str, step: int, meeting: BarrierParties) -> PassBarrier:
+        job = max(one.job for one in meeting.arrivals)
+        starts_over = any(map(self._is_of_later_job, meeting.arrivals))
+        return PassBarrier(name, step, meeting.parties, job, meeting.roll if job else 0, starts_over)
 
     def _join(self, arrival: Arrival, term: int) -> BarrierParties:
         if (earlier := self.meetings.get(arrival.name)) is not None:
-            for done in filter(self._passed, earlier.arrivals):
+            for done in filter(self.has_passed, earlier.arrivals):
                 self._leave(done)
         meeting = self.meetings.get(arrival.name) or BarrierParties(arrival.parties)
         if meeting.parties != arrival.parties:

@@ -2,7 +2,7 @@
 
 A lock is a queue of claims, and the first claim holds the lock (L1 one-holder). A claim gets its fencing token when it
 joins the queue, so each holder has a higher token than the previous one (L3 rising-tokens). For a barrier, only the
-highest step that was passed is stored. All values are immutable, and the functions are pure.
+highest step that was passed is stored, with its job. All values are immutable, and the functions are pure.
 """
 
 from __future__ import annotations
@@ -60,9 +60,17 @@ class RaiseLockToken:
 
 @dataclass(frozen=True, slots=True)
 class PassBarrier:
+    """Record a passed step. The same class is the stored record, in which `starts_over` is always false."""
+
     name: str
     step: int
     parties: int
+    job: int = 0
+    """The highest `Arrival.job` of the parties."""
+    roll: int = 0
+    """The roll call number that the parties echoed, or 0 without a job."""
+    starts_over: bool = False
+    """Whether the stored record belongs to an earlier job, and is replaced even by a lower step."""
 
 
 LockCommand: TypeAlias = EndClaim | RaiseLockToken | PassBarrier
@@ -115,10 +123,15 @@ def change(locks: Locks, command: LockCommand) -> Locks:
             if not queues[name]:
                 del queues[name]
             return replace(locks, queues=queues)
-        case PassBarrier(name, step):
+        case PassBarrier(name):
             barriers = dict(locks.barriers)
-            earlier = barriers.pop(name, None)
-            barriers[name] = earlier if earlier is not None and earlier.step >= step else command
+            barriers[name] = _merged(barriers.pop(name, None), command)
             if len(barriers) > BARRIERS_MAX:
                 del barriers[next(iter(barriers))]
             return replace(locks, barriers=barriers)
+
+
+def _merged(earlier: PassBarrier | None, command: PassBarrier) -> PassBarrier:
+    if earlier is None or command.starts_over:
+        return replace(command, starts_over=False)
+    return replace(earlier if earlier.step >= command.step else command, job=max(earlier.job, command.job))
