@@ -123,10 +123,14 @@ class Loader:
         async with self._given_up_unless_done(grant):
             sending = asyncio.create_task(filling)
             renewing = asyncio.create_task(self._renew(grant))
-            both: list[asyncio.Task[Description]] = [sending, renewing]
+            both: list[asyncio.Task[Any]] = [sending, renewing]
             try:
-                done, _ = await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
-                return (sending if sending in done else renewing).result()
+                await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
+                if not sending.done():
+                    renewing.result()
+                # The lease ends when the model gets the name. The load ends later, when the data groups have dropped
+                # the previous model (M4 one-model-per-name).
+                return await sending
             finally:
                 for task in both:
                     task.cancel()
@@ -196,8 +200,8 @@ class Loader:
                     "upgrade all servers first",
                 ) from None
 
-    async def _renew(self, grant: LoadGrant) -> Description:
-        """Renew the lease until the model is open, and return the model.
+    async def _renew(self, grant: LoadGrant) -> None:
+        """Renew the lease until the model is open.
 
         Raises FailedPrecondition if the lease expired. The servers have then deleted everything that was sent.
         """
@@ -210,7 +214,7 @@ class Loader:
                     described = await self._catalogue.describe(model=grant.model.model)
                     if described.open:
                         # The renewal failed only because the load has finished. Opening the model ends the lease.
-                        return described
+                        return
                 raise FailedPrecondition(
                     f"the lease of this load expired: {error.cause}",
                     "this process was paused or disconnected for longer than its lease; load the checkpoint again",

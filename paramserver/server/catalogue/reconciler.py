@@ -157,11 +157,10 @@ class ShardReconciler:
             changed.extend(model for model, decided in models.items() if models_before.get(model) is not decided)
         if leaving is not leaving_before:
             changed.extend(model for model, gone in leaving.items() if leaving_before.get(model) is not gone)
-            for model in leaving_before:
-                if model not in leaving:
-                    self._confirmed.pop(model, None)
-            if leaving_before.keys() - leaving.keys():
-                changed.extend(model for model, decided in models.items() if decided.origin)
+            for number, gone in leaving_before.items():
+                if number not in leaving:
+                    self._confirmed.pop(number, None)
+                    changed.extend(model for model, decided in models.items() if _precedes(gone, decided))
         self._poke_some(changed)
         self._signal()
 
@@ -318,14 +317,12 @@ class ShardReconciler:
         return None
 
     def _awaits_predecessor(self, model: ModelRecord) -> bool:
-        """Return whether a group may still serve the model that a change has replaced with this one.
+        """Return whether a group may still serve an earlier model of the same name (M4 one-model-per-name).
 
-        Its readers would miss the updates of this model, even in linearizable reads (T13 readers-follow).
+        That model's readers would miss the updates of this one, even in linearizable reads. Its workers would have
+        pushes acknowledged that this model lacks.
         """
-        return bool(model.origin) and any(
-            model.origin <= gone.model < model.model and gone.generation == model.generation - 1
-            for gone in self._leaving().values()
-        )
+        return any(_precedes(gone, model) for gone in self._leaving().values())
 
     def _settled(self, model: ModelId) -> ModelId:
         """Return the value for `DeleteShard.settled`, which is at most `model + 1`.
@@ -424,3 +421,10 @@ class ShardReconciler:
     def _signal(self) -> None:
         progress, self._progress = self._progress, asyncio.Event()
         progress.set()
+
+
+def _precedes(gone: DeletedModel, model: ModelRecord) -> bool:
+    """Return whether a deleted model had the name of `model` before it. Without a name, the generation decides."""
+    if gone.model >= model.model:
+        return False
+    return gone.name == model.spec.name if gone.name else gone.generation == model.generation - 1
