@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import field
+from dataclasses import field, replace
 from functools import partial
 from typing import NamedTuple
 
@@ -166,9 +166,7 @@ class LocalRows:
         ready = []
         for one, (part, _, edits) in zip(wanted, request.wanted, strict=True):
             reject_if_behind(self._replicas.get(one.group), one)
-            async with contextlib.aclosing(self._puller.frames(one, None, confirmed.get(one.group))) as pulled:
-                head = await anext(pulled)
-            ready.append(self._ready(one, part, head.version, head.age_ms))
+            ready.append(await self._when_ready(one, part, confirmed.get(one.group)))
             check_edits(ready[-1].shard, edits)
         found = None
         if size <= INLINE_BYTES_MAX:
@@ -180,6 +178,16 @@ class LocalRows:
         if isinstance(found, Refusal):
             raise found
         return found
+
+    async def _when_ready(self, wanted: PullRequirement, part: int, confirmed: Confirmation | None) -> _Ready:
+        """Wait until a part satisfies the request. Raises `Refusal`."""
+        # The replica may apply a step after the version is chosen. A quorum read must not count that step (R11).
+        hosted = self._groups.hosted.get(wanted.group)
+        applied = 0 if hosted is None else hosted.handle.readable_index() or 0
+        async with contextlib.aclosing(self._puller.frames(wanted, None, confirmed)) as pulled:
+            head = await anext(pulled)
+        ready = self._ready(wanted, part, head.version, head.age_ms)
+        return replace(ready, applied=min(applied, ready.applied))
 
     async def _catch_up(self, request: Request, wanted: list[PullRequirement]) -> Mapping[GroupId, Confirmation]:
         """Confirm the groups of a linearizable request, and those of followers that are too old for the request.
