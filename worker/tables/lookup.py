@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, NamedTuple, cast
@@ -105,6 +105,7 @@ class RowReader(Puller):
                 # Reread the newer parts at the lowest version. Parts differ by at most one step, so they usually still
                 # have it.
                 want = replace(want, min_version=max(want.min_version, max(versions) - 1))
+                self._require_edits((one.part, one.state) for one in requests)
                 try:
                     newer = [one for one in requests if one.state.version > min(versions)]
                     await self._ask(newer, PullTarget(min(versions)))
@@ -129,6 +130,14 @@ class RowReader(Puller):
     @cached_property
     def _asynchronous(self) -> bool:
         return self._model().spec.mode.asynchronous
+
+    def _require_edits(self, states: Iterable[tuple[int, PartRead]]) -> None:
+        """Make a second read include the edits that the first one has seen (R14 second-reads).
+
+        The second read names an exact version and is not confirmed, but a write or a deletion keeps the version.
+        """
+        for part, state in states:
+            self.floors.note(part, 0, state.edits)
 
     def _result(
         self,

@@ -207,6 +207,7 @@ class PreparedRowReader(RowReader):
             if all(states.confirmed for states in flight.states):
                 # The parts have different versions. They differ by at most one step, so all usually have the lowest.
                 lowest = PullTarget(min(states.version for states in flight.states))
+                self._require_edits(part for states in flight.states for part in states.parts)
                 found, _ = await self._attempt_prepared(hashes, lowest)
                 if found is not None:
                     return found._replace(age_ms=flight.age_ms)

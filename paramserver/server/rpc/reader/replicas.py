@@ -42,7 +42,7 @@ _NO_HASHES = np.empty(0, HASH)
 class Piece:
     """A block of weights, or the rows of `hashes` in the part with this block number.
 
-    `hashes` has the ascending hashes of each table, by its position. Fetching sets the last three fields.
+    `hashes` has the ascending hashes of each table, by its position. Fetching sets the last four fields.
     """
 
     group: GroupId
@@ -52,6 +52,8 @@ class Piece:
     payload: bytes | memoryview = b""
     version: int = 0
     age_ms: int = 0
+    edits: int = 0
+    """The part's number of writes and deletions. They keep the version, so a second read names them too (R14)."""
 
 
 @dataclass(slots=True)
@@ -138,7 +140,7 @@ class Replicas:
                 header, payload = frame.header, frame.payload
                 if len(payload) != piece.size_bytes or crc32c(payload) != header.crc:
                     raise Refusal(Reason.CHECKSUM, f"block {piece.block} arrived corrupt from node {node}")
-                _fill(piece, payload, header.version, header.age_ms)
+                _fill(piece, payload, header.version, header.age_ms, header.edits)
 
         await _together(call_in_turn() for _ in pieces[:CALLS_MAX])
 
@@ -156,7 +158,7 @@ class Replicas:
         if piece.hashes is None:
             return Method.PULL, pb.PullRequest(blocks=[piece.block], **fields)
         keys = pack_keys([piece.hashes.get(position, _NO_HASHES) for position in range(len(model.spec.tables))])
-        return Method.LOOKUP, pb.LookupRequest(block=piece.block, keys=keys, **fields)
+        return Method.LOOKUP, pb.LookupRequest(block=piece.block, keys=keys, min_edits=piece.edits, **fields)
 
     async def _pull_here(self, pieces: Sequence[Piece], need: PullRequirement, wanted: Wanted) -> None:
         async with contextlib.aclosing(self._puller.frames(need, wanted.timeout_s)) as frames:
@@ -170,23 +172,25 @@ class Replicas:
         part = wanted.model.groups.index(need.group)
         for piece in pieces:
             assert piece.hashes is not None
-            request = Request(flags, need.bounded_ms, [(part, need.version, 0)], (), list(piece.hashes.items()))
+            parts = [(part, need.version, piece.edits)]
+            request = Request(flags, need.bounded_ms, parts, (), list(piece.hashes.items()))
             try:
                 async with asyncio.timeout(wanted.timeout_s):
                     rows = await self._rows.later(wanted.model.tables, request, reserve=_already_reserved)
             except TimeoutError:
                 message = f"node {self._router.node} could not confirm and read group {need.group} in time"
                 raise Refusal(Reason.UNCONFIRMED, message, hint=HINT, group=need.group) from None
-            _fill(piece, rows.values.data, rows.parts[0].version, rows.age_ms)
+            _fill(piece, rows.values.data, rows.parts[0].version, rows.age_ms, rows.parts[0].edits)
 
 
 async def _already_reserved(_size_bytes: int) -> None:
     """The service holds the memory of the complete response."""
 
 
-def _fill(piece: Piece, payload: bytes | memoryview, version: int, age_ms: int) -> None:
+def _fill(piece: Piece, payload: bytes | memoryview, version: int, age_ms: int, edits: int = 0) -> None:
     # A second read at an exact version reports no age, so the age of the first read remains.
     piece.payload, piece.version, piece.age_ms = payload, version, age_ms or piece.age_ms
+    piece.edits = edits
 
 
 async def _together(work: Iterable[Awaitable[None]]) -> None:

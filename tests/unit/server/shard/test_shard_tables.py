@@ -204,6 +204,18 @@ def test_a_pin_that_replaces_another_sees_a_deletion_at_the_same_step():
     assert len(node.machine.shards[MODEL].pinned_views[0].page().hashes) == 39
 
 
+def test_a_lookup_gets_no_pinned_rows_that_lack_an_edit():
+    """The response would count the edit, so a reader would take the deleted row for current."""
+    node = leading()
+    node.log.add(PinShard(**MODEL_FIELDS, number=1, step=2))
+    node.apply()
+    train(node, range(5))
+    assert values(node, version=2) == {-2}
+    delete(node, 3)
+    node.apply()
+    assert values(node, version=2) is None
+
+
 def test_the_changes_of_the_previous_step_include_a_later_deletion():
     """A copy reads the previous step while training is stalled in the middle of a step."""
     train(node := leading(), range(2))

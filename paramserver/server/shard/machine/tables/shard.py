@@ -324,7 +324,7 @@ class TableShard(Shard):
         tables = self.info.create.spec.tables
         asked = [(position, keys, tables[position]) for position, keys in enumerate(hashes) if keys.size]
         flat = np.empty(sum(len(keys) * table.dim for _, keys, table in asked), FLOAT)
-        views, start = self.pinned_views, 0
+        views, start = self._views_with_all_edits(), 0
         for position, keys, table in asked:
             out = flat[start : start + len(keys) * table.dim].reshape(len(keys), table.dim)
             start += out.size
@@ -336,6 +336,11 @@ class TableShard(Shard):
             except (StepGone, ViewLost):
                 return None
         return flat
+
+    def _views_with_all_edits(self) -> tuple[PartView, ...]:
+        """Return the pinned views unless they may lack an edit, because a lookup reports all edits as included."""
+        views, edits = self.pinned_views, self.edits
+        return () if views and edits.count and edits.version >= views[0].step else views
 
     # --- snapshots
 
