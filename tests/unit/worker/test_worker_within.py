@@ -14,6 +14,7 @@ class CheckedAfterItsDeadline(Budget):
     """Both timers become due together if the event loop is late."""
 
     pause_s = 0.02
+    advice = ""
     is_fixed = renews = True
 
     def __init__(self):
