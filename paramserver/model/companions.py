@@ -1,6 +1,6 @@
 """Lists the internal models that belong to a user's model, and builds and parses the names of companions.
 
-`INTERNAL` is the table that access tokens, deletion and backups consult.
+`INTERNAL` is the table that deletion and backups consult. Access tokens also need the evidence in `ownership.py`.
 
 A *companion* is an internal model that stores data for a user's model, its *owner*, when the optimizer runs on the
 workers. There are two kinds:

@@ -252,6 +252,8 @@ class ModelSpec:
     """The sparse embedding tables, which are updated in the model's steps. A model with tables may have no tensors."""
     history: History | None = field(default=None, kw_only=True, compare=False, repr=False)
     """The changes that the model has had, oldest first. It is None for a model that an older release created."""
+    internal: bool | None = field(default=None, kw_only=True, compare=False, repr=False)
+    """Whether a model named `OWNER.buffers` or `OWNER.N` belongs to `OWNER` (`ownership.py`). None is no record."""
 
     @property
     def cohorts(self) -> dict[str, int]:

@@ -26,7 +26,7 @@ from paramserver.server.catalogue.placement.moved import Told
 from paramserver.server.catalogue.placement.registrar import Witness
 from paramserver.server.catalogue.placement.replica_moves import TARGET_PATIENCE_S
 from paramserver.server.catalogue.state import AccessToken, NodeRecord, TokenRole
-from paramserver.server.features import COMPARED_CRCS, RELAYS, TABLE_UNDO
+from paramserver.server.features import COMPARED_CRCS, OWNERS, RELAYS, TABLE_UNDO
 from paramserver.server.hosting import HostedDirectory, Hosting, Peers
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import Load
@@ -57,6 +57,7 @@ from paramserver.server.rpc.reshape import ReshapeService
 from paramserver.server.rpc.stream_capacity import StreamCapacity
 from paramserver.server.rpc.tokens import TokensService
 from paramserver.server.rpc.unary_client import UnaryClient
+from paramserver.server.rpc.unrecorded_owners import UnrecordedOwners
 from paramserver.server.rpc.watch import LeadershipBoard, LeadershipListener, WatchService
 from paramserver.server.security.clock import ClusterClock
 from paramserver.server.security.tokens import CALLER
@@ -215,6 +216,9 @@ class Assembly:
         self.busy = OverloadPolicy(limits)
         self._watchers = Quota(limits.watchers_max, "clients watch this node", limits, self.busy)
         puller = PullService(self.groups, self.shards, freshness, limits, self.busy)
+        router = Router(self.groups, network.unary)
+        names = Names(catalogue, freshness, router)
+        owners = UnrecordedOwners(names.current_spec, lambda: not network.nodes_without(OWNERS))
         self.data = DataService(
             leaders=self.shards,
             groups=self.groups,
@@ -226,9 +230,9 @@ class Assembly:
             lanes=network.lane_listener,
             post=network.send_message,
             lacking=network.nodes_without,
+            established=owners.established,
         )
-        router, rows, pace = Router(self.groups, network.unary), self.data.rows, self.data.pace
-        names = Names(catalogue, freshness, router)
+        rows, pace = self.data.rows, self.data.pace
         self._probes = Probes(self.groups, freshness, network.unary)
         self._reader = ReaderService(
             names=names,
@@ -240,6 +244,7 @@ class Assembly:
             load=self.load,
             cluster_name="" if network.charter is None else network.charter.identity.name,
             patience=network.unary.patience,
+            owners=owners,
         )
         self._locks = LocksService(self.catalogue_leader, catalogue, wall)
         self.admin = AdminService(

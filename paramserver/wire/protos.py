@@ -162,6 +162,7 @@ def spec_to_proto(spec: ModelSpec) -> Any:
         grace_ms=spec.grace_ms,
         staleness=spec.staleness,
         history="" if spec.history is None else json.dumps(spec.history),
+        internal=spec.internal,
     )
 
 
@@ -221,6 +222,7 @@ def spec_from_proto(message: Any) -> ModelSpec:
         staleness=message.staleness,
         tables=tuple(map(_table_from_json, with_tables.tables)),
         history=changes,
+        internal=message.internal if message.HasField("internal") else None,
     )
 
 

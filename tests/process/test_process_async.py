@@ -123,7 +123,7 @@ def test_partial_push_survives_checkpoint_and_is_completed(cluster, client, tmp_
     assert model.pull(if_newer_than=weights.version) is None
     assert model.save(tmp_path / "half.npz").step == 1
     model.close()
-    client.load(tmp_path / "half.npz")
+    client.load(tmp_path / "half.npz", replace=True, force=True)
     successor = client.model("half", rank=1)
     assert (counts(successor.pull()) == expected).all()
     assert successor.step == 0

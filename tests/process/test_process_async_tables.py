@@ -104,7 +104,7 @@ def test_partial_push_survives_checkpoint_and_is_completed(cluster, client, dens
     assert not before[:, 1].all()
     first.save(tmp_path / "half.npz")
     first.close()
-    client.load(tmp_path / "half.npz")
+    client.load(tmp_path / "half.npz", replace=True, force=True)
     compared = backup._compared(client, Admin(list(client.nodes.values())), files.read(tmp_path / "half.npz"))
     assert (bool(compared.nodes), compared.differing, compared.trained) == (True, [], False)
     successor = client.model(name, rank=1)

@@ -78,7 +78,7 @@ def test_checkpoint_resumes_bit_identically_under_any_name(tmp_path: Path, capsy
                     killed.append(cluster.leader_of(1) or 1)
                     cluster.kill(killed[0])
 
-            loaded = client.load(path, timeout=PATIENT_S, progress=progress)
+            loaded = client.load(path, timeout=PATIENT_S, progress=progress, replace=True, force=True)
             assert killed
             assert (loaded.name, loaded.generation, loaded.step) == ("m", 2, SAVED_AT)
             with pytest.raises(

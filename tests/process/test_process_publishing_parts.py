@@ -152,7 +152,7 @@ def test_loading_checkpoint_counts_as_lag(cluster: Cluster, tmp_path: Path) -> N
         reader = paramserver.Subscriber(client, "again")
         assert (reader.pull().epoch, reader.lag) == (1, 0)
         client.save("again", tmp_path / "again.npz")
-        client.load(tmp_path / "again.npz")
+        client.load(tmp_path / "again.npz", replace=True)
         assert reader.lag == 1
         assert (reader.pull().epoch, reader.lag) == (2, 0)
 

@@ -188,7 +188,7 @@ def test_small_tables_are_spread_over_the_groups_and_survive_a_backup(clusters, 
     assert clusters[0].command("backup", "create", str(tmp_path / "backup"), timeout_s=100).returncode == 0
     restored = clusters[1].command("backup", "restore", str(tmp_path / "backup"), timeout_s=100)
     assert restored.returncode == 0, restored.stderr
-    source.load(saved.path)
+    source.load(saved.path, replace=True)
     for client in (source, target):
         with create(client, "spread", DENSE, tables, mode=mode, ranks=1) as model:
             assert train(model, 3)[1] == trained[1]

@@ -221,7 +221,8 @@ def test_a_token_for_a_name_covers_its_internal_models_and_no_others(
     with paramserver.connect(cluster.endpoints, tls=made(cluster, folder, "worker", models="llama-3")) as client:
         with pytest.raises(paramserver.errors.NotFound):
             client.describe("llama-3.0")
-        for name, mode in (("0", paramserver.rounds()), ("buffers", None), ("lightning", None)):
+        for name, mode in (("0", paramserver.rounds()), ("buffers", None)):
+            client._creator.declare_internal(f"llama-3.{name}")
             with client.model(f"llama-3.{name}", ZEROS, mode=mode, **plain) as model:
                 assert model.pull()["w"][0] == 0
         with paramserver.Publisher(client, "llama-3", part=(0, 1)) as publisher:
@@ -233,6 +234,7 @@ def test_a_token_for_a_name_covers_its_internal_models_and_no_others(
             lambda: client.model("llama-3.1"),
             lambda: client.model("llama-3.1", ZEROS, mode=paramserver.rounds(), **plain),
             lambda: client.model("llama-3.2", ZEROS, **plain),
+            lambda: client.model("llama-3.2", ZEROS, mode=paramserver.rounds(), **plain),
             lambda: client.describe("llama-3.final"),
         ):
             with pytest.raises(paramserver.errors.FailedPrecondition, match="models that match llama-3, so it"):

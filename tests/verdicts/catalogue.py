@@ -67,7 +67,10 @@ CASES = {
     "starts from its initial weights": bug("numpy", {"model.pull()": "initial"}),
     "loads its starting checkpoint": bug(
         "numpy",
-        {"# set-up": f"(start := output / 'start.npz').exists() or {CREATE}.save(start); client.load(start)"},
+        {
+            "# set-up": f"(start := output / 'start.npz').exists() or {CREATE}.save(start); "
+            "client.load(start, replace=True, force=True)"
+        },
         "went back from step",
         workers=1,
     ),

@@ -300,12 +300,14 @@ class Client:
         timeout: float = LOAD_TIMEOUT_S,
         progress: Progress | None = None,
         max_rows: Mapping[str, int] | None = None,
+        replace: bool = False,
+        force: bool = False,
     ) -> Loaded:
         """Load a checkpoint.
 
         It takes the same arguments and raises the same errors as [`paramserver.Client.load`][].
         """
-        return await settled(self._client._start_load(path, name, timeout, progress, max_rows))
+        return await settled(self._client._start_load(path, name, timeout, progress, max_rows, replace, force))
 
     async def grow(self, name: str, max_rows: Mapping[str, int], *, timeout: float | None = None) -> Description:
         """Raise the row limits of a model's tables.

@@ -19,6 +19,7 @@ import numpy.typing as npt
 
 from paramserver.model import clocks
 from paramserver.model.layout import Layout
+from paramserver.model.replacement import Replacement
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.types import Flat
 from paramserver.wire.frames import NEXT_WEIGHTS_PART
@@ -89,33 +90,41 @@ class Loader:
         return "; ".join([*([self._catalogue.problem] if self._catalogue.problem else []), *problems])
 
     async def run(
-        self, checkpoint: Checkpoint, name: str, progress: Progress, open_: Open | None = None, changes: bool = False
+        self,
+        checkpoint: Checkpoint,
+        name: str,
+        progress: Progress,
+        open_: Open | None = None,
+        changes: bool = False,
+        replacement: Replacement = Replacement.UNUSED,
     ) -> Description:
         """Load the checkpoint under `name`, and return the new model.
 
         `progress(done_bytes, total_bytes)` is called on the event loop. `open_`, if given, replaces `Catalogue.open`.
         There is no timeout, so the caller must cancel the call. Raises SpecMismatch, or FailedPrecondition if another
-        load is in progress or the lease expired.
+        load is in progress, the lease expired, or `replacement` does not allow replacing the existing model.
         """
         spec, parts = replace(checkpoint.spec, name=name), clocks.parts_to_keep(checkpoint.part_clocks)
-        grant = await self._catalogue.load(spec, checkpoint.step, checkpoint.rates, changes, parts)
+        grant = await self._catalogue.load(spec, checkpoint.step, checkpoint.rates, changes, parts, replacement)
         checkpoint = fitted(checkpoint, grant.model.spec.tables, grant.model.parts)
-        filling = self._send_and_open(grant, checkpoint, Layout(spec), progress, open_ or self._catalogue.open)
+        open_ = open_ or partial(self._catalogue.open, replacement=replacement)
+        filling = self._send_and_open(grant, checkpoint, Layout(spec), progress, open_)
         return await self._under_lease(grant, filling)
 
     async def start_over(self, model: Description, values: SentByCaller, record: Record) -> Description:
-        """Replace the model with a new generation at step 0.
+        """Replace a model that has made no step, and in which this client holds a rank, with a new one at step 0.
 
         This works like `run`, but there is no checkpoint. The weights and the optimizer state are sent by `values`.
         """
-        grant = await self._catalogue.load(model.spec, 0, tuple(sorted(dict(model.rates).items())))
+        rates = tuple(sorted(dict(model.rates).items()))
+        grant = await self._catalogue.load(model.spec, 0, rates, replacement=Replacement.OWN)
 
         async def fill() -> Description:
             await values.send(grant.model, grant.epoch)
             await RankValueCalls(self._network, self._cluster, self._routes, self._catalogue, grant.model).put(
                 None, record
             )
-            return await self._catalogue.open(grant.model, grant.epoch)
+            return await self._catalogue.open(grant.model, grant.epoch, replacement=Replacement.OWN)
 
         return await self._under_lease(grant, fill())
 

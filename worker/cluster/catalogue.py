@@ -20,6 +20,7 @@ from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.common.listing import listed
 from paramserver.model.layout import Layout
+from paramserver.model.replacement import Replacement
 from paramserver.model.run_versions import REVISION, RUN_LAYOUT
 from paramserver.model.spec import ModelSpec
 from paramserver.v1 import paramserver_pb2 as pb
@@ -413,8 +414,17 @@ class Catalogue:
         answer = await self._of(model, self._command(Method.CLAIM_INITIALIZATION, request))
         return read(InitClaim, answer)
 
-    async def open(self, model: Description, epoch: int, replaces: Description | None = None) -> Description:
-        request = pb.OpenModelRequest(model=model.model, generation=model.generation, epoch=epoch)
+    async def open(
+        self,
+        model: Description,
+        epoch: int,
+        replaces: Description | None = None,
+        replacement: Replacement = Replacement.UNUSED,
+    ) -> Description:
+        """Open a model. The copy of a change `replaces` its original, and any other load what `replacement` allows."""
+        request = pb.OpenModelRequest(
+            model=model.model, generation=model.generation, epoch=epoch, replacement=replacement
+        )
         if replaces is not None:
             request.replaces, request.view = replaces.model, replaces.view.number
         # Other calls retry after NOT_OPEN, but this call must not. Here NOT_OPEN means that a block has no initial
@@ -505,7 +515,13 @@ class Catalogue:
         return await self._call(Method.BACKUP, request)
 
     async def load(
-        self, spec: ModelSpec, step: int, rates: tuple[tuple[int, float], ...], changes: bool = False, parts: int = 0
+        self,
+        spec: ModelSpec,
+        step: int,
+        rates: tuple[tuple[int, float], ...],
+        changes: bool = False,
+        parts: int = 0,
+        replacement: Replacement = Replacement.UNUSED,
     ) -> LoadGrant:
         request = pb.LoadModelRequest(
             spec=_checked(spec),
@@ -515,6 +531,7 @@ class Catalogue:
             shifts=True,
             changes=changes,
             parts=parts,
+            replacement=replacement,
         )
         answer = await self._command(Method.LOAD_MODEL, request)
         return LoadGrant(self._description(answer.model), answer.epoch, answer.lease_ms)

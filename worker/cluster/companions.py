@@ -76,8 +76,9 @@ async def delete_constants(
 ) -> None:
     """Delete the owner's constant internal models, such as `NAME.buffers`. `version` returns a model's version.
 
-    A user's own model may have such a name. A model is therefore deleted only if it has the optimizer that the adapters
-    use for these models, and has never made a step. A model that a starting worker holds is kept, except with `force`.
+    A user's own model may have such a name. A model is therefore deleted only if it is not recorded as the user's, has
+    the optimizer that the adapters use for these models, and has never made a step. A model that a starting worker
+    holds is kept, except with `force`.
     """
     names = {composed(f"{owner}.{kind.suffix}"): kind for kind in kinds if kind.constant}
     for one in await catalogue.models():
@@ -85,5 +86,5 @@ async def delete_constants(
             with contextlib.suppress(NotFound, FailedPrecondition):
                 model = await catalogue.describe(one.name)
                 ours = model.spec.mode is kind.mode and model.spec.optimizer == sgd(1.0) and not model.spec.param_groups
-                if ours and not (model.open and await version(model)):
+                if ours and model.spec.internal is not False and not (model.open and await version(model)):
                     await catalogue.delete(model, force=force)

@@ -59,6 +59,8 @@ MAX_ROWS = Flag(
 )
 YES = Flag("--yes", "do not ask for confirmation")
 FORCE = Flag("--force", "delete the model even if workers hold ranks, or a Run whose files cannot be found")
+REPLACE = Flag("--replace", "replace the existing model, and so delete its training; needs the admin role")
+FORCE_LOAD = Flag("--force", "with --replace, replace the model even if workers hold ranks")
 PUSHES_TIMEOUT_S = 5.0
 TENSORS_SHOWN = 40
 """The maximum number of tensors that `model show` prints. --json lists all of them."""
@@ -367,7 +369,15 @@ def _check_save(values: flags.Values, problems: list[str]) -> None:
         problems.append("--milestone conflicts with --step")
 
 
+def _check_load(values: flags.Values, problems: list[str]) -> None:
+    if values["force"] and not values["replace"]:
+        problems.append("--force needs --replace")
+
+
 def _load_run(values: flags.Values) -> int:
+    if values["replace"]:
+        hint = "omit --replace, and choose another --name or delete the run first with `model delete`"
+        raise CommandError("a load never replaces a run", hint, code=codes.USAGE)
     if not (name := values["name"]):
         raise CommandError("a saved run has no name", "choose one with --name", code=codes.USAGE)
     runs.require_torch()
@@ -393,6 +403,8 @@ def _load(values: flags.Values) -> int:
             timeout=values["timeout"],
             progress=progress,
             max_rows=values["max_rows"],
+            replace=values["replace"],
+            force=values["force"],
         )
     if values["json"]:
         print(json.dumps(asdict(loaded)))
@@ -510,11 +522,12 @@ SAVE = runs.StorageVerb(
     _check_save,
 )
 LOAD = runs.StorageVerb(
-    "Load a checkpoint as a new model, or replace the model of that name, which must have the same spec.",
+    "Load a checkpoint as a new model. With --replace, replace the model of that name, which must have the same spec.",
     f"example:\n  paramserver model load digits.safetensors --name digits {SOME}\n",
-    (FILE, runs.OPTIONAL_SERVERS, NAME, MAX_ROWS, runs.STORAGE, TIMEOUT, JSON),
+    (FILE, runs.OPTIONAL_SERVERS, NAME, REPLACE, FORCE_LOAD, MAX_ROWS, runs.STORAGE, TIMEOUT, JSON),
     "model load",
     _load,
+    _check_load,
 )
 GROW = Verb(
     "Raise the row limits of a model's embedding tables while it trains.",

@@ -20,6 +20,7 @@ from paramserver.lab.simulation.calls import Caller, SimulatedNetwork, address_o
 from paramserver.lab.simulation.interface import System
 from paramserver.lab.simulation.loop import threadless_loop
 from paramserver.lab.simulation.reference import Training
+from paramserver.model.replacement import Replacement
 from paramserver.numerics.types import float32
 from paramserver.wire.block_runs import blocks_in
 from paramserver.worker.checkpoint.contents import Checkpoint
@@ -296,7 +297,9 @@ class SimulatedChanger:
         system.cluster.trace.add(self.name, f"loads version {saved.step}")
         try:
             async with asyncio.timeout(SAVE_S):
-                model = await loader.run(saved, training.spec.name, lambda _done, _total: None)
+                model = await loader.run(
+                    saved, training.spec.name, lambda _done, _total: None, replacement=Replacement.ANY
+                )
         except TimeoutError:
             system.cluster.counts["load given up"] += 1
             return

@@ -14,6 +14,7 @@ from google.protobuf.message import DecodeError
 from paramserver.common.errors import Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, Payload
+from paramserver.model.replacement import Replacement
 from paramserver.model.spec import ModelSpec
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.locks.records import AcquireLock, EndClaim, LockCommand, PassBarrier, RaiseLockToken
@@ -147,6 +148,8 @@ class ModelOpened:
     replaces: int = 0
     """If set, the model opens only if it replaces this model, whose view must still be `view` (T9 whole-changes)."""
     view: int = 0
+    replacement: Replacement = Replacement.UNSTATED
+    """The models that a loaded model may replace. The leader sets this only when every node supports guarded loads."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -60,7 +60,7 @@ from paramserver.server.catalogue.commands import (
     decode,
 )
 from paramserver.server.catalogue.locks import records as locks
-from paramserver.server.catalogue.models import rates, sharding, table
+from paramserver.server.catalogue.models import rates, replacing, sharding, table
 from paramserver.server.catalogue.placement.facts import Absences, ClusterFacts
 from paramserver.server.catalogue.placement.records import (
     LeftoverDeleted,
@@ -469,6 +469,8 @@ class CatalogueMachine:
         if command.replaces and (not before or (before.model, before.view.number) != (command.replaces, command.view)):
             return refusal(Reason.CONFLICT, "a worker joined the model during the change; stop it and try again")
         if before is not None:
+            if obstacle := replacing.obstacle(before, command.replacement, session):
+                return refusal(Reason.CONFLICT, obstacle, value=before.model)
             self._remove(before)
             if command.replaces:
                 model = replace(model, origin=before.origin or before.model)

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import hashlib
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any
 
 import grpc
@@ -19,6 +20,8 @@ from paramserver.common import checksum
 from paramserver.common.errors import Reason, Refusal, invalid, refuse_problems
 from paramserver.common.names import NAME_CHARACTERS_MAX, name_problems
 from paramserver.consensus.core.interface import NodeId
+from paramserver.model.ownership import is_established, needs_record, relatives
+from paramserver.model.replacement import Replacement
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.model.versions import SEPARATOR
 from paramserver.server.catalogue import protos
@@ -26,18 +29,20 @@ from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.commands import PublishVersion, RollBack
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
+from paramserver.server.catalogue.models.replacing import is_unused
 from paramserver.server.catalogue.ranks.leases import PIN_LIFE_MS
 from paramserver.server.catalogue.sessions import SessionProof
 from paramserver.server.catalogue.state import Member, ModelRecord, NodeRecord, TokenRole
+from paramserver.server.features import OWNERS
 from paramserver.server.rpc.calls import Context, MethodHandlers, Unary
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.stream_capacity import StreamCapacity
-from paramserver.server.security.tokens import CALLER, check_model, forbidden, limited
+from paramserver.server.security.tokens import CALLER, audit, check_model, forbidden, limited, matches
 from paramserver.server.shard.machine.commands import CheckpointOrigin
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import build, read
 from paramserver.wire.methods import Method
-from paramserver.wire.protos import check_spec_size, valid_spec_from_proto, view_to_proto
+from paramserver.wire.protos import check_spec_size, enum_value, valid_spec_from_proto, view_to_proto
 
 SECRET_BYTES = (16, 64)
 """The minimum and maximum length of a client's session secret."""
@@ -125,20 +130,47 @@ class CatalogueService:
 
     async def _check_scope(self, request: Any) -> None:
         """Raise `Refusal` unless the caller's token covers every model that the request names."""
-        if hasattr(request, "spec"):
-            spec = await _spec(request.spec)
-            check_model(spec.name, spec.mode)
-            name = spec.name
-        else:
-            name = getattr(request, "name", "")
+        asked = await self._asked_spec(request.spec) if hasattr(request, "spec") else None
+        name = getattr(request, "name", "") if asked is None else asked.name
         self._leader.require_leadership()
         if name:
-            found = self._machine.named(self._machine.known_as(name)) if self._machine is not None else None
-            check_model(name, None if found is None else found.spec.mode)
+            found = self._named(name)
+            check_model(name, asked if found is None else found.spec, self._is_established)
         else:
             of = next((getattr(request, part) for part in WITHIN if hasattr(request, part)), request)
             spec = self._leader.describe(model=of.model).spec
-            check_model(spec.name, spec.mode)
+            check_model(spec.name, spec, self._is_established)
+
+    async def _asked_spec(self, message: pb.ModelSpec) -> ModelSpec:
+        """Return the spec of a model to create or load, with the ownership that the request itself shows.
+
+        An older client or checkpoint has no record. A successor then keeps that of the existing model. A new model is
+        internal if the caller's token can cover it in no other way.
+        """
+        spec, caller = await _spec(message), CALLER.get()
+        if spec.internal is not None or not needs_record(spec):
+            return spec
+        if (found := self._named(spec.name)) is not None:
+            return replace(spec, internal=found.spec.internal)
+        if caller is not None and caller.models and not matches(caller.models, spec.name):
+            return replace(spec, internal=True)
+        return spec
+
+    def _is_established(self, spec: ModelSpec) -> bool:
+        """Return whether a model without an ownership record is internal, as `UnrecordedOwners` does on other nodes."""
+        stored = {name: found.spec for name in relatives(spec) if (found := self._named(name)) is not None}
+        return bool(self._leader.lacking(OWNERS)) or is_established(spec, stored)
+
+    def _check_not_internal(self, spec: ModelSpec) -> None:
+        """Reject a job's own model if another name owns the existing one, because that name's tokens could use it."""
+        found = self._named(spec.name) if spec.internal is False else None
+        if found is not None and found.spec.internal and self._machine is not None and self._machine.placement.tokens:
+            raise Refusal(
+                Reason.CONFLICT,
+                f"model {spec.name!r} exists as an internal model of {spec.name.rpartition('.')[0]!r}",
+                field="name",
+                hint="choose another name; to read the existing model, open it without a spec",
+            )
 
     def _check_may_delete(self, request: pb.DeleteModelRequest) -> None:
         """Raise `Refusal` if the caller may not delete the model.
@@ -160,6 +192,28 @@ class CatalogueService:
             if request.unpublished and found.spec.mode is Mode.PUBLISHED and SEPARATOR not in found.spec.name:
                 return
         raise forbidden(f"{caller.name} may not call DeleteModel, which requires the admin role")
+
+    def _allowed_replacement(self, number: int, name: str, model: int = 0) -> Replacement:
+        """Return what the caller's load of `model` may replace. Raise `Refusal` if that needs the right to delete."""
+        asked, caller = enum_value(Replacement, "replacement", number), CALLER.get()
+        self._leader.require_leadership()
+        if caller is None or not asked.deletes:
+            return asked
+        before = self._named(name)
+        is_at_stake = before is not None and before.model != model and not is_unused(before)
+        if caller.role is TokenRole.ADMIN:
+            if is_at_stake:
+                audit.info("%s asks to replace model %r", caller.name, name)
+            return asked
+        if is_at_stake:
+            raise forbidden(
+                f"{caller.name} may not replace model {name!r}, because deleting it requires the admin role",
+                "use an admin token, or load it under another name",
+            )
+        return Replacement.UNUSED
+
+    def _named(self, name: str) -> ModelRecord | None:
+        return None if self._machine is None else self._machine.named(self._machine.known_as(name))
 
     async def _describe_cluster(self, _: pb.DescribeClusterRequest, context: Context) -> pb.ClusterDescription:
         """Describe the cluster from this node's local knowledge. Any node can serve this call."""
@@ -200,8 +254,9 @@ class CatalogueService:
 
     async def _create_model(self, request: pb.CreateModelRequest, context: Context) -> pb.ModelDescription:
         caller = _caller(request.session, request.sequence, request.secret)
-        spec = await _spec(request.spec)
+        spec = await self._asked_spec(request.spec)
         self._check_streams(spec)
+        self._check_not_internal(spec)
         return protos.from_model(
             await self._leader.lifecycle.create_model(caller, spec, stripes=request.stripes, shifts=request.shifts)
         )
@@ -219,15 +274,16 @@ class CatalogueService:
 
     async def _load_model(self, request: pb.LoadModelRequest, context: Context) -> pb.LoadModelResponse:
         caller = _caller(request.session, request.sequence, request.secret)
-        loaded = read(CheckpointOrigin, request)
+        loaded, spec = read(CheckpointOrigin, request), await self._asked_spec(request.spec)
         model = await self._leader.lifecycle.load_model(
             caller,
-            await _spec(request.spec),
+            spec,
             loaded,
             stripes=request.stripes,
             shifts=request.shifts,
             changes=request.changes,
             parts=request.parts if request.HasField("parts") else None,
+            replacement=self._allowed_replacement(request.replacement, spec.name),
         )
         return pb.LoadModelResponse(
             model=protos.from_model(model), epoch=model.initialization.epoch, lease_ms=self._leader.lease_ms
@@ -281,7 +337,7 @@ class CatalogueService:
         if applied is None or core is None or applied < core.commit_index:
             raise Refusal(Reason.NOT_READY, "this replica of the metadata group has not applied its log")
         found = self._machine.named(self._machine.known_as(name))
-        check_model(name, None if found is None else found.spec.mode)
+        check_model(name, None if found is None else found.spec, self._is_established)
         if found is None:
             raise Refusal(Reason.NOT_READY, f"this replica of the metadata group does not know model {name!r}")
         return protos.from_model(found)
@@ -306,8 +362,10 @@ class CatalogueService:
 
     async def _open_model(self, request: pb.OpenModelRequest, context: Context) -> pb.ModelDescription:
         caller = _caller(request.session, request.sequence, request.secret)
+        name = self._leader.describe(model=request.model).spec.name
+        replacement = self._allowed_replacement(request.replacement, name, request.model)
         model = await self._leader.lifecycle.open_model(
-            caller, request.model, request.generation, request.epoch, request.replaces, request.view
+            caller, request.model, request.generation, request.epoch, request.replaces, request.view, replacement
         )
         return protos.from_model(model)
 

@@ -83,7 +83,7 @@ class PreparedService:
         if not shards or 0 in wanted.groups:
             raise Refusal(Reason.NOT_READY, "this server does not know the model", retry_after_ms=50)
         spec = shards[0].info.create.spec
-        check_model(spec.name, spec.mode)
+        check_model(spec.name, spec)
         model = TableModel(
             model=wanted.model,
             generation=wanted.generation,

@@ -6,8 +6,8 @@ the cluster has no tokens, calls do not need one.
 Secrets are never stored or logged. Their digests are compared in constant time, and failed attempts are rate-limited.
 
 A token can be limited to the models that match a pattern. The client library creates internal models for a model
-`NAME`, such as `NAME.buffers`. A pattern that matches `NAME` covers those too. `gate.py` defines what each role may do.
-This module runs on the event loop.
+`NAME`, such as `NAME.buffers`. A pattern that matches `NAME` covers those too, if they belong to `NAME`
+(`model/ownership.py`). `gate.py` defines what each role may do. This module runs on the event loop.
 """
 
 from __future__ import annotations
@@ -26,9 +26,8 @@ from fnmatch import fnmatchcase
 from paramserver.common.errors import Reason, Refusal
 from paramserver.common.names import composed
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.model import companions
-from paramserver.model.spec import Mode
-from paramserver.model.versions import SEPARATOR, whole_name
+from paramserver.model.ownership import owners, possible_owners
+from paramserver.model.spec import ModelSpec
 from paramserver.server.catalogue.state import AccessToken, TokenRole
 from paramserver.server.security.clock import ClusterClock
 
@@ -44,18 +43,20 @@ GUESSERS_MAX = 1024
 _CREATE = "an admin can create a token with: paramserver token create"
 
 
-def covers(pattern: str, name: str, mode: Mode | None) -> bool:
-    """Return whether `pattern` covers the model `name`. `mode` is None if the model does not exist."""
-    return any(fnmatchcase(owner, composed(pattern)) for owner in _owners(composed(name), mode))
+def matches(pattern: str, name: str) -> bool:
+    return fnmatchcase(composed(name), composed(pattern))
 
 
-def _owners(name: str, mode: Mode | None) -> Iterator[str]:
-    yield name
-    if published := name.rpartition(SEPARATOR)[0]:  # NAME@VERSION, NAME@partN and NAME@partN@VERSION
-        yield published
-        yield whole_name(published)
-    if (found := companions.internal(name, mode)) is not None:
-        yield found[0]
+def covers(pattern: str, name: str, spec: ModelSpec | None, established: Callable[[ModelSpec], bool]) -> bool:
+    """Return whether `pattern` covers the model `name`. `spec` is None if the model does not exist.
+
+    `established` returns whether a model without an ownership record is internal. It may raise `Refusal`.
+    """
+    if matches(pattern, name):
+        return True
+    if not any(matches(pattern, owner) for owner in possible_owners(name)):
+        return False
+    return spec is None or any(matches(pattern, owner) for owner in owners(spec, established))
 
 
 @dataclass(frozen=True, slots=True)
@@ -82,10 +83,10 @@ def limited() -> bool:
     return caller is not None and bool(caller.models)
 
 
-def check_model(name: str, mode: Mode | None) -> None:
-    """Raise `Refusal` if the current caller may not access the model. `mode` is None if the model does not exist."""
+def check_model(name: str, spec: ModelSpec | None, established: Callable[[ModelSpec], bool] = lambda _: False) -> None:
+    """Raise `Refusal` if the current caller may not access the model. The arguments are those of `covers`."""
     caller = CALLER.get()
-    if caller is not None and caller.models and not covers(caller.models, name, mode):
+    if caller is not None and caller.models and not covers(caller.models, name, spec, established):
         raise forbidden(
             f"{caller.name} is limited to models that match {caller.models}, so it cannot access {name!r}",
             "use a token whose --model pattern matches this name",

@@ -58,7 +58,7 @@ def test_stale_gradients_are_applied_in_turn_with_each_ranks_own_schedule(server
             for worker in ranks:
                 worker.optimizer.close()
             with paramserver.connect(servers) as client:
-                client.load(tmp_path / "saved.npz")
+                client.load(tmp_path / "saved.npz", replace=True)
             ranks, seen = [Rank(servers, name, rank, mode) for rank in (0, 1)], [copy.deepcopy(shared) for _ in seen]
         backward(seen[rank], rank, steps[rank])
         for parameter, stale in zip(shared.parameters(), seen[rank].parameters(), strict=True):

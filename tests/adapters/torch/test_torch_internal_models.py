@@ -9,9 +9,7 @@ import torch
 
 import paramserver
 from paramserver.lab.cluster import Cluster
-from paramserver.model.spec import Mode
 from paramserver.server.catalogue.backups.pins import PINS_MAX
-from paramserver.server.security.tokens import covers
 from paramserver.torch import DistributedOptimizer, Embedding
 from tests.adapters.torch.own import Average
 from tests.adapters.torch.ranks import Job
@@ -94,8 +92,3 @@ def test_backup_restores_more_models_than_the_pin_limit(tmp_path):
         assert [paramserver.Subscriber(client, f"published{number}").pull()["w"][0] for number in numbers] == list(
             numbers
         )
-
-
-def test_a_token_for_a_model_covers_its_epochs_model():
-    assert covers("run", "run.epochs", Mode.FIXED)
-    assert not covers("run", "run.epochs", Mode.ROUNDS)

@@ -22,7 +22,7 @@ def without_record(client, name, path):
     client.save(name, path)
     saved = files.read(path)
     files.write(path, replace(saved, spec=replace(saved.spec, history=None)))
-    client.load(path)
+    client.load(path, replace=True)
 
 
 def test_a_named_change_without_effect_is_recorded_at_once(client, caplog):
@@ -144,7 +144,7 @@ def test_new_ranks_finish_a_partly_applied_step(cluster, client, tmp_path):
     slots = tuple(np.concatenate([one[:1024], other[1024:]]) for one, other in zip(new.slots, old.slots, strict=True))
     half = {"slots": slots, "scalars": np.stack([new.scalars[0], old.scalars[1]])}
     files.write(path := tmp_path / "half.npz", replace(old, unfinished=PartialStep(((0, 1),), new.weights), **half))
-    client.load(path)
+    client.load(path, replace=True)
     models = [opened(client, name, Change(ranks=2), ranks=2, rank=rank, **options) for rank in range(2)]
     assert [{key: one.tolist() for key, one in own.items()} for own in cluster.together(step, models)] == [expected] * 2
 

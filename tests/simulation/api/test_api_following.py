@@ -151,7 +151,7 @@ def test_a_restore_is_never_followed(client, tmp_path, changes_afterwards):
     day(client, name := next(NAMES))
     client.save(name, tmp_path / "saved.npz")
     reader = client.model(name)
-    client.load(tmp_path / "saved.npz")
+    client.load(tmp_path / "saved.npz", replace=True)
     if changes_afterwards:
         client.divide(name)
     for read in row_of, paramserver.Model.pull:

@@ -52,7 +52,7 @@ def test_no_lookup_reads_the_old_model_after_a_load_has_returned(cluster, client
     trained(client).close()
     reader = cluster.connect().model("m")
     client.save("m", path := tmp_path / "m.npz")
-    client.load(path)
+    client.load(path, replace=True)
     with pytest.raises(FailedPrecondition, match="generation 2"):
         look_up(reader)
 

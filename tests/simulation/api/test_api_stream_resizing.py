@@ -108,7 +108,7 @@ def test_a_stream_does_not_complete_half_a_push_that_has_no_position(cluster, cl
     sleep(LEASE_S)
     if is_loaded:
         client.save("counts", tmp_path / "counts.npz")
-        client.load(tmp_path / "counts.npz")
+        client.load(tmp_path / "counts.npz", replace=True, force=True)
     with counter(client, mode=MODES[mode]) as model:
         with pytest.raises(errors.FailedPrecondition, match="an interrupted push without a position"):
             train(model, source)
@@ -242,7 +242,7 @@ class Job:
                 self.resize(client)
             elif fault == "restore":
                 client.save("counts", path)
-                client.load(path)
+                client.load(path, replace=True, force=True)
             for rank in sorted(set(range(self.ranks)) - self.workers.keys()):
                 self.start(rank)
             sleep(self.random.uniform(0.3, 1.5))

@@ -198,6 +198,8 @@ class DiLoCoRun:
         """Open one fragment's model, and return the names of its parameters and the names of its buffers."""
         settings = self._settings
         name = settings.name if settings.fragments == 1 else fragment_name(settings.name, index)
+        if settings.fragments > 1:
+            self._client._creator.declare_internal(name)
         if not index and new is None:
             opening.check_frozen(settings.name, self._existing[0], mark, frozen)
         with opening.explaining_frozen(settings.name, mark, frozen):

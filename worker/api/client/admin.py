@@ -8,17 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import itertools
 import logging
 import os
 import tempfile
 from collections.abc import Callable, Coroutine, Mapping
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 from paramserver.common.conditions import BUSY
 from paramserver.model.fragments import fragment_name
+from paramserver.model.replacement import Replacement
 from paramserver.model.spec import Mode
 from paramserver.model.versions import part_name, state_name
 from paramserver.worker.api.arguments import check_version
@@ -39,7 +40,7 @@ from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.callbacks import Progress, reporting
 from paramserver.worker.concurrency.calls import Calls
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import CheckpointError, FailedPrecondition, Gone, NotFound, SpecMismatch
+from paramserver.worker.errors import CheckpointError, FailedPrecondition, Gone, InvalidArgument, NotFound, SpecMismatch
 from paramserver.worker.pull.replicas import ReplicaChooser
 from paramserver.worker.tables.edits import RowEditor
 from paramserver.worker.transport.network import Network
@@ -269,13 +270,17 @@ class ModelAdmin:
         timeout: float = LOAD_TIMEOUT_S,
         progress: Progress | None = None,
         max_rows: Mapping[str, int] | None = None,
+        replace: bool = False,
+        force: bool = False,
     ) -> Loaded:
         """Load a checkpoint that `save` wrote. Training resumes from its step with bit-identical results.
 
-        An existing model of that name is replaced atomically by a new generation. During the load, the old generation
-        can still be trained and pulled, and both generations use memory on the servers. After the load, handles of the
-        old generation raise `FailedPrecondition`, so open the model again. A failed load changes nothing. Each name
-        allows one load at a time.
+        An existing model of that name is replaced only with `replace=True`, unless it is unused: it has no tables, is
+        at step 0, and has never had a worker.
+
+        The replacement is atomic. During the load, the old generation can still be pulled, and both generations use
+        memory on the servers. After the load, handles of the old generation raise `FailedPrecondition`, so open the
+        model again. A failed load changes nothing. Each name allows one load at a time.
 
         Args:
             path: A file name that ends in `.safetensors` or `.npz`. The file is verified before anything is sent.
@@ -284,18 +289,21 @@ class ModelAdmin:
             progress: As in `save`.
             max_rows: Higher row limits, by table. If the model exists, each of its tables gets the higher of its
                 current limit and the loaded limit. This happens even if the load fails.
+            replace: Replace the existing model, and so delete its training. Like `delete`, this needs the admin role,
+                and fails while workers hold ranks.
+            force: With `replace`, replace the model even if workers hold ranks.
 
         Returns:
             The model's name, ID, generation and step, and the file's size.
 
         Raises:
-            InvalidArgument: The path, the name or `max_rows` is invalid.
+            InvalidArgument: The path, the name or `max_rows` is invalid, or `force` is set without `replace`.
             CheckpointError: The file is corrupt or is not a checkpoint.
             SpecMismatch: The existing model has a different spec.
-            FailedPrecondition: Another load is running.
+            FailedPrecondition: The existing model may not be replaced, or another load is running.
             DeadlineExceeded: The call timed out. The load may have succeeded; `describe` reports the generation.
         """
-        return self._calls.result(self._start_load(path, name, timeout, progress, max_rows))
+        return self._calls.result(self._start_load(path, name, timeout, progress, max_rows, replace, force))
 
     def _start_load(
         self,
@@ -304,17 +312,25 @@ class ModelAdmin:
         timeout: float,
         progress: Progress | None,
         max_rows: Mapping[str, int] | None = None,
+        replace: bool = False,
+        force: bool = False,
     ) -> Future[Loaded]:
         self._calls.check()
+        allowed = _replacement(replace=replace, force=force)
         place = files.check_path(path, reading=True)
         if name is not None:
             check_name("name", name)
         loader = Loader(network=self._network, cluster=self._cluster, routes=self._routes, catalogue=self._catalogue)
 
         async def load(checkpoint: Checkpoint, target: str) -> Description:
+            # A fragment stays one under any name. The record of any other model is valid only for its saved name.
+            if target != checkpoint.spec.name and target == name:
+                checkpoint = dataclasses.replace(checkpoint, spec=dataclasses.replace(checkpoint.spec, internal=None))
             while True:
                 try:
-                    return await reporting(progress, lambda tell: loader.run(checkpoint, target, tell))
+                    return await reporting(
+                        progress, lambda tell: loader.run(checkpoint, target, tell, replacement=allowed)
+                    )
                 except SpecMismatch:
                     if not await self._creator.frees(target):
                         raise
@@ -322,7 +338,9 @@ class ModelAdmin:
         async def work() -> Loaded:
             fragments, size = await asyncio.to_thread(_read, place)
             if max_rows is not None:
-                fragments = [replace(one, spec=with_max_rows(one.spec, max_rows, rebucket=True)) for one in fragments]
+                fragments = [
+                    dataclasses.replace(one, spec=with_max_rows(one.spec, max_rows, rebucket=True)) for one in fragments
+                ]
             target = name or name_of(fragments)
             if target in self._loads:
                 raise FailedPrecondition(f"model {target!r} is being loaded by this client", "wait for that load")
@@ -342,7 +360,7 @@ class ModelAdmin:
         targets = [fragment_name(name, index) for index in range(len(fragments))] if len(fragments) > 1 else [name]
         with contextlib.suppress(NotFound):
             there = [one.spec for one in await models_behind(self._catalogue, name)]
-            asked = [replace(one.spec, name=target) for one, target in zip(fragments, targets, strict=True)]
+            asked = [dataclasses.replace(one.spec, name=target) for one, target in zip(fragments, targets, strict=True)]
             if max(len(there), len(asked)) > 1 and there != asked:
                 raise SpecMismatch(
                     f"the {len(there)} fragments of {name!r} do not match the {len(asked)} of the checkpoint",
@@ -385,11 +403,11 @@ class ModelAdmin:
         return self._calls.result(self._calls.start(work(), timeout, f"the optimizer state of {name!r}", saver.why))
 
     def _start_replace(self, checkpoint: Checkpoint, timeout: float | None) -> Future[Description]:
-        """Load an in-memory checkpoint, replacing the model of the same name."""
+        """Load an in-memory checkpoint over a model that has made no step, and in which this client holds a rank."""
         check_new_weights(checkpoint)
         loader = Loader(network=self._network, cluster=self._cluster, routes=self._routes, catalogue=self._catalogue)
         name = checkpoint.spec.name
-        work = loader.run(checkpoint, name, lambda _done, _total: None)
+        work = loader.run(checkpoint, name, lambda _done, _total: None, replacement=Replacement.OWN)
         return self._calls.start(work, timeout, f"loading weights into {name!r}", loader.why)
 
     def grow(self, name: str, max_rows: Mapping[str, int], *, timeout: float | None = None) -> Description:
@@ -492,6 +510,14 @@ class ModelAdmin:
                         await self._catalogue.delete(await self._catalogue.describe(part_name(name, part)), force=force)
 
         return self._calls.start(work(), timeout, f"deleting {name!r}", lambda: self._catalogue.problem)
+
+
+def _replacement(*, replace: bool, force: bool) -> Replacement:
+    if force and not replace:
+        raise InvalidArgument("force=True has no effect without replace=True", "pass both to replace a model in use")
+    if not replace:
+        return Replacement.UNUSED
+    return Replacement.ANY if force else Replacement.UNHELD
 
 
 def _read(path: Path) -> tuple[list[Checkpoint], int]:

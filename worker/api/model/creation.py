@@ -15,7 +15,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import shlex
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from typing import Any
@@ -24,8 +23,10 @@ import numpy as np
 
 from paramserver.common.listing import listed
 from paramserver.common.names import composed
+from paramserver.common.shell import suggested_command
 from paramserver.model.history import Declared, Entry
 from paramserver.model.layout import Layout
+from paramserver.model.ownership import needs_record
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.model.versions import SEPARATOR, part_name
 from paramserver.numerics.optimizers.interface import decimal
@@ -46,9 +47,7 @@ def start_over(name: str, servers: Iterable[str]) -> str:
 
 
 def _delete_command(name: str, servers: Iterable[str]) -> str:
-    where = ["--servers", ",".join(servers)]
-    words = [*where, "--", name] if name.startswith("-") else [name, *where]
-    return shlex.join(["paramserver", "model", "delete", *words])
+    return suggested_command("model delete", name, "--servers", ",".join(servers))
 
 
 def _change_of_rate(found: ModelSpec, asked: ModelSpec) -> str:
@@ -72,6 +71,11 @@ class ModelCreator:
         """One lock per model name. All calls of a client share the same initialization lease, so the lease does not
         keep two of them from sending values at once. The lock does.
         """
+        self._internal: set[str] = set()
+
+    def declare_internal(self, name: str) -> None:
+        """Record, if this client creates the model, that it belongs to the name before its last dot."""
+        self._internal.add(composed(name))
 
     async def opened(
         self,
@@ -89,6 +93,8 @@ class ModelCreator:
         the result of `changes`, so it records them.
         """
         asked = replace(spec.named(name), history=(Entry(0, changes),) if changes else ())
+        if asked.mode is Mode.ROUNDS and needs_record(asked):
+            asked = replace(asked, internal=composed(name) in self._internal)
         try:
             judged(Layout(asked))
             if initial is not None and not callable(initial):

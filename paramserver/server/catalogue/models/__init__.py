@@ -2,5 +2,5 @@
 
 - `lifecycle` and `changes` handle requests on the catalogue's leader.
 - `footprint`, `table_shifts` and `mismatch` help the leader to check and prepare a spec.
-- `table`, `sharding` and `rates` are pure functions that the state machine calls.
+- `table`, `replacing`, `sharding` and `rates` are pure functions that the state machine calls.
 """

@@ -16,6 +16,7 @@ from paramserver.common.errors import Reason, Refusal, refuse_problems
 from paramserver.common.listing import listed
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId
+from paramserver.model.replacement import Replacement
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.model.table_limits import grown, limits_of, with_limits_of
 from paramserver.model.versions import whole_name
@@ -31,6 +32,7 @@ from paramserver.server.catalogue.commands import (
 )
 from paramserver.server.catalogue.interface import ClientRequests
 from paramserver.server.catalogue.machine import CatalogueMachine
+from paramserver.server.catalogue.models import replacing
 from paramserver.server.catalogue.models.admission import MemoryAdmission
 from paramserver.server.catalogue.models.mismatch import mismatch
 from paramserver.server.catalogue.models.sharding import ShardingRule
@@ -45,6 +47,7 @@ from paramserver.server.catalogue.state import ModelId, ModelRecord, SessionId
 from paramserver.server.features import (
     CHOSEN_GROUPS,
     DISCARD,
+    GUARDED_LOADS,
     HISTORY,
     NAMED_TABLES,
     PARTS,
@@ -55,7 +58,7 @@ from paramserver.server.features import (
     nodes_without,
     require,
 )
-from paramserver.server.shard.machine.commands import CheckpointOrigin, OpenShard, ReviseTables
+from paramserver.server.shard.machine.commands import CheckpointOrigin, HoldShard, OpenShard, ReviseTables
 
 LOADING_RETRY_MS = 200
 """A client cannot create a model while a checkpoint is being loaded under the same name. It is told to retry after this
@@ -76,6 +79,13 @@ class InitializationClaim:
     open: bool = False
     holder: str = ""
     lease_ends_ms: int = 0
+
+
+def _not_replaced(obstacle: str, model: ModelRecord) -> Refusal:
+    hint = "load it under another name, or pass --replace (replace=True)"
+    if any(lease.held for lease in model.leases):
+        hint += " once the workers have stopped and their leases have expired; add --force (force=True) not to wait"
+    return Refusal(Reason.CONFLICT, obstacle, field="replace", hint=hint)
 
 
 class LifecycleHost(ClientRequests, Protocol):
@@ -156,10 +166,12 @@ class Lifecycle:
         shifts: bool = False,
         changes: bool = False,
         parts: int | None = 0,
+        replacement: Replacement = Replacement.UNSTATED,
     ) -> ModelRecord:
         """Create the first or next generation of the named model, and return it once all its groups have it.
 
-        The caller gets the initialization lease. The new generation takes over the name when it is opened.
+        The caller gets the initialization lease. The new generation takes over the name when it is opened. If
+        `replacement` would not allow that, the load is rejected before it sends anything.
 
         The checkpoint of an asynchronous model counts the pushes of each part of its tables. If the counts differ, the
         rows must be loaded into the same parts as before, and `parts` is their number. It is 0 if any division will do,
@@ -177,6 +189,10 @@ class Lifecycle:
         if changes:
             require(NAMED_TABLES, self._leader.lacking, "changing a model")
         else:
+            before = self._machine.named(spec.name)
+            # Another spec is reported as such. The upload of a published version replaces nothing.
+            if before and with_limits_of(before.spec, spec) == before.spec and spec.mode is not Mode.PUBLISHED:
+                await self._check_replaceable(caller, before, replacement)
             spec = replace(await self._grow_existing(caller, spec), history=spec.history)
         spec = self._storable(spec)
         rule = self._rule(spec, stripes=stripes)
@@ -375,9 +391,19 @@ class Lifecycle:
         return InitializationClaim(granted=True, epoch=answer.value)
 
     async def open_model(
-        self, caller: SessionProof, model: ModelId, generation: int, epoch: int, replaces: ModelId = 0, view: int = 0
+        self,
+        caller: SessionProof,
+        model: ModelId,
+        generation: int,
+        epoch: int,
+        replaces: ModelId = 0,
+        view: int = 0,
+        replacement: Replacement = Replacement.UNSTATED,
     ) -> ModelRecord:
-        """Open a model that was initialized under lease `epoch`, and return once every data group has opened it."""
+        """Open a model that was initialized under lease `epoch`, and return once every data group has opened it.
+
+        The copy of a change names the model that it `replaces`. Any other load replaces only what `replacement` allows.
+        """
         reconciler = self._leader.require_leadership().reconciler
         found = self._leader.describe(model=model)
         if not found.open:
@@ -385,9 +411,36 @@ class Lifecycle:
                 require(NAMED_TABLES, self._leader.lacking, "changing a model")
             self._check_initialization_lease(found, caller, epoch)
             await self._refuse_incomplete(reconciler, found, epoch)
-        await self._leader.commit_for(caller, ModelOpened(model, generation, epoch, replaces, view))
+        command = ModelOpened(model, generation, epoch, replaces, view)
+        # No other model can get the name while this one is being loaded.
+        before = self._machine.named(found.spec.name) if found.loading and not replaces else None
+        if before is not None and before.model != model:
+            allowed = await self._check_replaceable(caller, before, replacement)
+            if not self._leader.lacking(GUARDED_LOADS):
+                command = replace(command, replacement=allowed)
+        try:
+            await self._leader.commit_for(caller, command)
+        except NotApplied as refused:
+            if before is None or (refused.answer.reason, refused.answer.value) != (Reason.CONFLICT, before.model):
+                raise
+            raise _not_replaced(refused.answer.message, self._machine.models.get(before.model, before)) from None
         await reconciler.everywhere(model, lambda group: group.opened)
         return self._leader.describe(model=model)
+
+    async def _check_replaceable(self, caller: SessionProof, model: ModelRecord, asked: Replacement) -> Replacement:
+        """Raise `Refusal` unless the caller's load may replace the model. Return what the state machine must check."""
+        if asked is Replacement.UNSTATED:
+            asked = Replacement.OWN if replacing.holds_rank(model, caller.session) else Replacement.UNUSED
+        if self._leader.answered(caller):
+            return asked
+        if obstacle := replacing.obstacle(model, asked, caller.session):
+            raise _not_replaced(obstacle, model)
+        if asked is Replacement.OWN:
+            question = HoldShard(model=model.model, generation=model.generation, number=0, step=0, check_only=True)
+            replies = await self._leader.require_leadership().reconciler.ask_all(model, question)
+            if min(reply.lowest_version for reply in replies.values()) > replacing.first_step(model):
+                raise _not_replaced(replacing.has_training(model), model)
+        return asked
 
     async def publish(self, caller: SessionProof, command: PublishVersion) -> ModelRecord:
         """Make the uploaded weights or delta the newest version of a published model, and return that model.

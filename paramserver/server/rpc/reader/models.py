@@ -34,6 +34,7 @@ from paramserver.wire.protos import spec_from_proto
 
 MODELS_MAX = 256
 """The most models that a node keeps prepared. It forgets the one that it prepared first."""
+SPEC_TIMEOUT_S = 2.0
 
 
 class TablePlace(NamedTuple):
@@ -123,6 +124,11 @@ class Names:
         Each replica gets `timeout_s` to respond. Only a new confirmation shows that a model is missing.
         """
         return await self._router.ask(CATALOGUE_GROUP, partial(self._find_at, name, since_s, timeout_s))
+
+    async def current_spec(self, name: str) -> ModelSpec | None:
+        """Return the spec of the model that has the name now, or None. Raises `Refusal`."""
+        found = await self.find(name, asyncio.get_running_loop().time(), SPEC_TIMEOUT_S)
+        return None if found.model is None else found.model.spec
 
     def last(self, name: str) -> NamedModel | None:
         """Return the open model that had the name when this node last looked."""

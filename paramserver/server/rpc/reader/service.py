@@ -38,6 +38,7 @@ from paramserver.server.rpc.reader.reads import (
     too_large_for_one_response,
 )
 from paramserver.server.rpc.reader.replicas import Progress, Replicas, Wanted
+from paramserver.server.rpc.unrecorded_owners import UnrecordedOwners
 from paramserver.server.security.readers import check_read
 from paramserver.server.security.tokens import check_model
 from paramserver.v1.reader_pb2 import GetRowsRequest, GetTensorsRequest
@@ -90,7 +91,9 @@ class ReaderService:
         load: Load,
         cluster_name: str,
         patience: float,
+        owners: UnrecordedOwners,
     ) -> None:
+        self._owners = owners
         self._names = names
         self._direct = direct
         self._replicas = replicas
@@ -162,7 +165,7 @@ class ReaderService:
 
     async def _rows(self, request: GetRowsRequest, stream: _Stream, attempts: Attempts) -> int:
         model = self._names.last(request.model)
-        progress = None if model is None else _progress_if_readable(stream, request.model, model)
+        progress = None if model is None else _progress_if_readable(stream, request.model, model, self._owners)
         if model is not None and progress is not None:
             found = await self._direct.respond(model, request, progress, attempts)
             if found is not None:
@@ -234,7 +237,7 @@ class ReaderService:
         found = await attempts.result_of(self._names.find(request.model, attempts.named_since_s, attempts.silence_s))
         if found is None:
             return None
-        model = _readable(request.model, found)
+        model = _readable(request.model, found, self._owners)
         progress = _progress(stream, request.model, model)
         if progress.model != model.model:  # The stream has already read this model's successor.
             attempts.forget_name()
@@ -248,12 +251,13 @@ class ReaderService:
         return read, version, attempts.age_ms(found.as_of_s, max((piece.age_ms for piece in read.pieces), default=0))
 
 
-def _readable(name: str, found: Found) -> NamedModel:
+def _readable(name: str, found: Found, owners: UnrecordedOwners) -> NamedModel:
     """Return the model, or raise `Refusal` if the caller cannot read it."""
     model = found.model
-    check_model(name, None if model is None else model.spec.mode)
     if model is None:
+        check_model(name, None)
         raise Refusal(Reason.NOT_FOUND, f"no model {name!r}", field="model", hint="create it first, or check the name")
+    check_model(name, model.spec, partial(owners.established, model.model))
     if model.spec.mode is Mode.PUBLISHED:
         message = f"{name!r} holds published weights, which this call cannot read"
         raise Refusal(Reason.CONFLICT, message, field="model", hint="use the Python client, or an export")
@@ -263,13 +267,13 @@ def _readable(name: str, found: Found) -> NamedModel:
     return model
 
 
-def _progress_if_readable(stream: _Stream, name: str, model: NamedModel) -> Progress | None:
+def _progress_if_readable(stream: _Stream, name: str, model: NamedModel, owners: UnrecordedOwners) -> Progress | None:
     """Return the stream's progress in a model that may be outdated, or None if the caller cannot read that model."""
     opened = stream.opened.get(name)
     if opened is not None:
         return opened.progress if opened.progress.model == model.model else None
     try:
-        check_model(name, model.spec.mode)
+        check_model(name, model.spec, partial(owners.established, model.model))
         check_read(model.spec)
         return _progress(stream, name, model)
     except Refusal:

@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from paramserver.common.errors import Reason, Refusal
+from paramserver.model.replacement import Replacement
 from paramserver.model.spec import TensorSpec
 from paramserver.numerics.optimizers import sgd
 from paramserver.server.catalogue import snapshots
@@ -31,12 +32,14 @@ FILE = CheckpointOrigin(7, ((3, 0.5), (9, 0.25)))
 
 
 async def load(world: World, loaded: CheckpointOrigin = FILE) -> ModelRecord:
-    return await world.leader.lifecycle.load_model(world.caller(), SPEC, loaded)
+    return await world.leader.lifecycle.load_model(world.caller(), SPEC, loaded, replacement=Replacement.ANY)
 
 
 async def open_(world: World, model: ModelRecord) -> ModelRecord:
     epoch = model.initialization.epoch
-    return await world.leader.lifecycle.open_model(world.caller(), model.model, model.generation, epoch)
+    return await world.leader.lifecycle.open_model(
+        world.caller(), model.model, model.generation, epoch, replacement=Replacement.ANY
+    )
 
 
 async def until(condition: Callable[[], bool]) -> None:
