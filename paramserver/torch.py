@@ -17,6 +17,7 @@ try:
     from paramserver.worker.adapters.pytorch.embedding.modules import Embedding as Embedding
     from paramserver.worker.adapters.pytorch.embedding.modules import EmbeddingBag as EmbeddingBag
     from paramserver.worker.adapters.pytorch.embedding.modules import attach_tables as attach_tables
+    from paramserver.worker.adapters.pytorch.embedding.omitted_rows import without_rows as without_rows
     from paramserver.worker.adapters.pytorch.embedding.plain import to_plain as to_plain
     from paramserver.worker.adapters.pytorch.embedding.prefetching import prefetch_rows as prefetch_rows
     from paramserver.worker.adapters.pytorch.optimizer.api import DistributedOptimizer as DistributedOptimizer
@@ -40,4 +41,5 @@ __all__ = [
     "convert_collections",
     "prefetch_rows",
     "to_plain",
+    "without_rows",
 ]

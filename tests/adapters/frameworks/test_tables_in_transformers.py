@@ -11,7 +11,7 @@ from paramserver.lab.cluster import Cluster
 from tests.adapters.frameworks.transformers_helpers import ROOT
 
 
-def test_the_recipe_saves_the_trained_rows_and_the_warning_names_it(tmp_path, monkeypatch):
+def test_the_recipe_saves_the_trained_rows_and_the_error_names_it(tmp_path, monkeypatch):
     guide = (ROOT / "docs/guide/tables-pytorch.md").read_text()
     (recipe,) = (one for one in re.findall(r"```python\n(.*?)```", guide, re.DOTALL) if "save_pretrained" in one)
     sizes = {"hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2, "intermediate_size": 8}
@@ -20,7 +20,7 @@ def test_the_recipe_saves_the_trained_rows_and_the_warning_names_it(tmp_path, mo
     recipe = re.sub(r'"sentence-transformers/[^"]*"', '"base"', recipe)
     checks = """
     trained = net.get_input_embeddings()(torch.arange(2000))
-    with pytest.warns(UserWarning, match="to_plain"):
+    with pytest.raises(paramserver.errors.FailedPrecondition, match="to_plain"):
         net.save_pretrained("without-rows")
     """
     monkeypatch.chdir(tmp_path)

@@ -9,6 +9,7 @@ import pickle
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import safetensors.torch
 import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
@@ -251,7 +252,7 @@ def test_a_tracked_run_resumes_with_identical_results(client, dense):
 def test_table_with_arbitrary_keys_trains_and_can_be_attached_to_a_copy(client):
     """Extreme 64-bit keys are trained once they are admitted, and the padding row stays zero.
 
-    Copying or saving the module warns that it has no rows. The copy works after `attach_tables`.
+    A copy without the rows works after `attach_tables`.
     """
     net = nn.ModuleDict({"ids": Embedding(None, DIM, padding_idx=-1, max_rows=100, admit_after=2, init_scale=0.0)})
     keys = torch.tensor([-(2**63), 2**63 - 1, -1, -1, 7])
@@ -261,20 +262,48 @@ def test_table_with_arbitrary_keys_trains_and_can_be_attached_to_a_copy(client):
         (net["ids"](keys).sum() + net["ids"](keys[:2]).sum()).backward()
         optimizer.step()
         assert net["ids"](keys)[:, 0].tolist() == [-2, -2, 0, 0, 0]
-        with pytest.warns(UserWarning, match="pickled or copied module does not contain the rows"):
-            torch.save(net, io.BytesIO())
-        with pytest.warns(UserWarning, match="attach_tables"):
+        with paramserver.torch.without_rows():
             serving = copy.deepcopy(net)
         with pytest.raises(FailedPrecondition, match="not connected"):
             serving["ids"](keys)
-        with pytest.warns(UserWarning, match="does not contain the rows"):
-            dense = net.state_dict()
+        dense = net.state_dict()
         with pytest.raises(RuntimeError, match=r"ids\.weight .*optimizer\.model\.save.*strict=False"):
             serving.load_state_dict(dense)
         attach_tables(serving, optimizer.model.tables)
         serving.load_state_dict(dense)
         assert torch.equal(serving["ids"](keys), net["ids"](keys))
         assert optimizer.model.tables["ids"].lookup([-1]).tolist() == [[0] * DIM]
+
+
+def test_a_save_or_copy_that_would_lack_the_rows_raises(client):
+    """That holds during training and afterwards. Other uses of the state dict work, as does `without_rows`."""
+    saves = [
+        lambda: torch.save(net.state_dict(), io.BytesIO()),
+        lambda: torch.save({key: one.detach().cpu().clone() for key, one in net.state_dict().items()}, io.BytesIO()),
+        lambda: safetensors.torch.save(net.state_dict()),
+        lambda: [one.cpu().numpy() for one in net.state_dict().values()],
+        lambda: copy.deepcopy(net.state_dict()),
+        lambda: torch.save(net, io.BytesIO()),
+        lambda: copy.deepcopy(net),
+    ]
+
+    def check():
+        for save in saves:
+            with pytest.raises(FailedPrecondition, match=r"would lack the rows.*model\.save.*to_plain.*without_rows"):
+                save()
+        assert sum(one.numel() for one in net.state_dict().values()) == DIM + 1
+        assert not net.load_state_dict(net.state_dict(), strict=False).unexpected_keys
+        with paramserver.torch.without_rows():
+            assert list(net.state_dict()) == ["1.weight", "1.bias"]
+            for save in saves:
+                save()
+
+    net = nn.Sequential(Embedding(ROWS, DIM), nn.Linear(DIM, 1))
+    for save in saves:  # A new module has no rows to lose.
+        save()
+    with distributed(client, sgd(net), net):
+        check()
+    check()
 
 
 def test_mistakes_in_a_step_are_rejected_and_training_continues(client):
@@ -404,8 +433,11 @@ def test_a_padding_key_without_a_row_is_served_as_zeros(client):
 
 
 @pytest.mark.parametrize("bag", [False, True])
-def test_initializing_a_table_like_a_dense_layer_raises_or_warns(client, bag):
-    """Initializing through apply() raises, but freezing works. Initializing the placeholder parameter warns."""
+def test_initializing_a_table_like_a_dense_layer_raises(client, bag):
+    """Initializing through apply() raises, but freezing works.
+
+    Initializing the placeholder parameter raises too, unless the script has chosen the initial rows.
+    """
 
     def by_class(module):
         if isinstance(module, nn.Embedding | nn.EmbeddingBag):
@@ -426,10 +458,13 @@ def test_initializing_a_table_like_a_dense_layer_raises_or_warns(client, bag):
             net.apply(initialize)
     assert not net.apply(freeze).ids.touched.requires_grad
     assert not hasattr(net.ids, "weight")
-    for parameter in net.parameters():
+    new, scaled = (nn.ModuleDict({"ids": type(net.ids)(ROWS, DIM, init_scale=scale)}) for scale in (None, 0.5))
+    for parameter in (*net.parameters(), *new.parameters(), *scaled.parameters()):
         nn.init.normal_(parameter)
-    with pytest.warns(UserWarning, match="table 'ids' was initialized, but it is only a placeholder"):
-        distributed(client, sgd(net), net).close()
+    with pytest.raises(InvalidArgument, match="table 'ids' was initialized, but it is only a placeholder"):
+        distributed(client, sgd(new), new)
+    for chosen in (net, scaled):
+        distributed(client, sgd(chosen), chosen).close()
 
 
 def test_class_pickled_by_an_earlier_release_still_loads():

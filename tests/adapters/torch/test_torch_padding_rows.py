@@ -33,7 +33,7 @@ def trained(client, net, name, steps=1, **options):
     """Train on `BAG`, and return the pooled row of each table."""
     sgd, batch = torch.optim.SGD(net.parameters(), 0.1), dict.fromkeys("abc", torch.tensor([BAG]))
     with DistributedOptimizer(sgd, net, name=name, servers=client, **options) as optimizer:
-        for _ in range(steps):
+        for _ in optimizer.model.steps(optimizer.model.step + steps):
             optimizer.zero_grad()
             sum(one.sum() for one in net["sparse"](batch).values()).backward()
             optimizer.step()
@@ -64,6 +64,13 @@ def test_initial_rows_and_an_added_table_get_the_zero_row(client):
     assert_served_as_trained(client, name, trained(client, collection(padding_idx=PADDING), name, initial_rows=ones))
     changed = trained(client, collection("abc", padding_idx=PADDING), name, change=Change())
     assert_served_as_trained(client, name, changed)
+
+
+def test_an_existing_model_without_room_for_the_zero_row_is_rejected(client):
+    name, options = next(NAMES), {"any_key": True, "max_rows": 3, "buckets": 1}
+    trained(client, collection("a", **options), name)
+    with pytest.raises(paramserver.errors.ParameterServerError, match="max_rows"):
+        trained(client, collection("a", padding_idx=0, **options), name, steps=0)
 
 
 def test_an_existing_model_gets_the_zero_row_unless_it_stores_another(client, caplog):

@@ -28,6 +28,7 @@ from paramserver.numerics.tables.spec import MEMBER_BITS, ROWS_MAX
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.staging import to_device
 from paramserver.worker.adapters.pytorch.embedding.modules import Embedding, expanded, look_up
+from paramserver.worker.adapters.pytorch.embedding.omitted_rows import OmittedRows
 from paramserver.worker.adapters.pytorch.embedding.sparse_features import Feature, read_features, unpadded
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.tables.names import shared_name
@@ -218,6 +219,9 @@ class _Collection(torch.nn.Module):
     def _load_from_state_dict(self, state_dict: Mapping[str, Any], prefix: str, *arguments: Any) -> None:
         """Reject TorchRec's rows, which `strict=False` would otherwise drop."""
         super()._load_from_state_dict(state_dict, prefix, *arguments)
+        # Another collection may group its tables differently, so their entries have other names.
+        unexpected: list[str] = arguments[-2]
+        unexpected[:] = [key for key in unexpected if not isinstance(state_dict.get(key), OmittedRows)]
         rows = (key for key in state_dict if key.startswith((f"{prefix}embedding_bags.", f"{prefix}embeddings.")))
         arguments[-1].extend(f"{key} cannot be loaded: load the checkpoint before convert_collections" for key in rows)
 

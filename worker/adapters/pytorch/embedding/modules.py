@@ -42,7 +42,7 @@ from paramserver.numerics.tables.spec import ADMIT_AFTER_MAX, MEMBER_BITS, Table
 from paramserver.numerics.types import Flat
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.staging import to_device
-from paramserver.worker.adapters.pytorch.embedding import placeholder
+from paramserver.worker.adapters.pytorch.embedding import omitted_rows, placeholder
 from paramserver.worker.adapters.pytorch.embedding.sparse_features import integers
 from paramserver.worker.checkpoint.tables import TABLES
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
@@ -56,12 +56,6 @@ _NO_WEIGHT = (
     "init_scale= or from_pretrained() to initialize them"
 )
 _NOT_SAVED = "a state_dict does not contain the rows of embedding tables; save them with optimizer.model.save(path)"
-_TO_PLAIN = "for save_pretrained() or torch.save(), first make a copy with the rows: paramserver.torch.to_plain(module)"
-_NOT_COPIED = (
-    "a pickled or copied module does not contain the rows of its embedding tables; save them with "
-    "optimizer.model.save(path), and connect a copy with paramserver.torch.attach_tables; "
-    "paramserver.torch.to_plain(module) returns a copy with the rows"
-)
 _NOT_INITIALIZED = (
     "skip it with isinstance(module, paramserver.torch.Embedding) or EmbeddingBag, and pass init_scale= or use "
     "from_pretrained()"
@@ -141,6 +135,8 @@ class TableModule(torch.nn.Module):
 
     def _reset(self) -> None:
         self._read: Read | None = None
+        self._was_connected = False
+        """Whether the module's rows are those of a table, also after its optimizer has closed."""
         self._table_name = ""
         self._announced: Keys | None = None
         """The keys whose rows the next `step()` returns."""
@@ -186,6 +182,7 @@ class TableModule(torch.nn.Module):
         therefore use the same padding row, even if they construct the module with different options.
         """
         self._read, self._table_name, self._unstored_padding = read, name, None
+        self._was_connected = True
         if self.padding_idx is not None and not spec.expire_after_steps:
             self._unstored_padding = initial_rows(spec, hashed(np.array([self.padding_idx])))[0]
 
@@ -311,16 +308,22 @@ class TableModule(torch.nn.Module):
             self.requires_grad_(mock.requires_grad)
         return self
 
-    def _warn_if_initialized(self, name: str) -> None:
+    def _check_placeholder(self, name: str) -> None:
+        """Raise InvalidArgument if the script has treated the placeholder as if it held the rows."""
         if hasattr(self.touched, "_optimizer_classes"):
             hint = "remove apply_optimizer_in_backward, and create the table with optimizer=paramserver.adagrad(0.05)"
             raise InvalidArgument(f"table {name!r} has an optimizer in its backward pass", hint)
-        if internals.version(self.touched) != self._placeholder_version and not len(self.touched):
-            warnings.warn(
+        chosen = "init_scale" in self._options or self._has_initial_rows or self._was_connected
+        if internals.version(self.touched) != self._placeholder_version and not len(self.touched) and not chosen:
+            raise InvalidArgument(
                 f"the parameter of table {listed(map(repr, self._members or [name]), ', ')} was initialized, but it is "
-                "only a placeholder, so the rows are unchanged; pass init_scale= or use from_pretrained()",
-                stacklevel=1,
+                "only a placeholder, so the rows are unchanged",
+                "skip that parameter, pass init_scale=, or use from_pretrained()",
             )
+
+    @property
+    def _has_initial_rows(self) -> bool:
+        return self._pretrained is not None or bool(self._blocks)
 
     def register_parameter(self, name: str, param: torch.nn.Parameter | None) -> None:
         """Register a parameter. Raises InvalidArgument for `weight`, because a table cannot be tied to a tensor."""
@@ -328,11 +331,13 @@ class TableModule(torch.nn.Module):
             raise InvalidArgument(_NO_WEIGHT)
         super().register_parameter(name, param)
 
-    def _save_to_state_dict(self, *_: Any, **__: Any) -> None:
-        warnings.warn(f"{_NOT_SAVED}; {_TO_PLAIN}", stacklevel=1)
+    def _save_to_state_dict(self, destination: dict[str, Any], prefix: str, keep_vars: bool) -> None:
+        if (self._was_connected or self._has_initial_rows) and not omitted_rows.accepted.get():
+            empty = torch.empty((0, self.embedding_dim), dtype=self.touched.dtype, device=self.touched.device)
+            destination[prefix + "weight"] = empty.as_subclass(omitted_rows.OmittedRows)
 
     def _load_from_state_dict(self, state_dict: Mapping[str, Any], prefix: str, *arguments: Any) -> None:
-        if prefix + "weight" in state_dict:
+        if prefix + "weight" in state_dict and not isinstance(state_dict[prefix + "weight"], omitted_rows.OmittedRows):
             errors: list[str] = arguments[-1]
             errors.append(f"{prefix}weight cannot be loaded: {_NO_WEIGHT}")
         elif self._read is None or self._notify is not None:
@@ -343,8 +348,8 @@ class TableModule(torch.nn.Module):
             missing.append(f"{prefix}weight ({_NOT_SAVED}; {remedy}, or pass strict=False)")
 
     def __getstate__(self) -> dict[str, Any]:
-        if self._read is not None:
-            warnings.warn(_NOT_COPIED, stacklevel=1)
+        if self._was_connected and not omitted_rows.accepted.get():
+            raise omitted_rows.incomplete("a pickled or copied module")
         return super().__getstate__() | {"_read": None, "_notify": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -458,7 +463,9 @@ class Embedding(TableModule, torch.nn.Embedding):  # type: ignore[misc, unused-i
     """A replacement for `torch.nn.Embedding` whose rows are stored in an embedding table on the servers.
 
     `DistributedOptimizer` finds this module in your network, and names the table after the module's path, such as
-    `"users"`. The module has no `weight`, and its `state_dict` does not contain the rows.
+    `"users"`. The module has no `weight`, and its `state_dict` does not contain the rows. Saving that state dict, or
+    pickling or copying a module that has been connected to a table, raises FailedPrecondition; see `to_plain` and
+    `without_rows`.
     """
 
     def __init__(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import json
 import os
-import warnings
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
@@ -22,6 +21,7 @@ from paramserver.numerics.types import Flat
 from paramserver.worker.adapters.pytorch.embedding.collections import EmbeddingBagCollection, _Collection
 from paramserver.worker.adapters.pytorch.embedding.conversion import tables_of
 from paramserver.worker.adapters.pytorch.embedding.modules import EmbeddingBag, TableModule, look_up, tables_in
+from paramserver.worker.adapters.pytorch.embedding.omitted_rows import without_rows
 from paramserver.worker.adapters.pytorch.embedding.sparse_features import read_features
 from paramserver.worker.checkpoint.table_import import from_export, open_export
 from paramserver.worker.checkpoint.tables import SPECS, TABLES
@@ -81,7 +81,7 @@ def to_plain(module: torch.nn.Module, export: str | os.PathLike[str] | None = No
 
 
 def _dense_state(module: torch.nn.Module) -> Mapping[str, Any]:
-    with warnings.catch_warnings(action="ignore"):  # The tables warn that their rows are missing.
+    with without_rows():
         return module.state_dict()
 
 

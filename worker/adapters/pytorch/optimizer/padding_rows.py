@@ -16,7 +16,6 @@ import numpy as np
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.worker.adapters.pytorch.embedding.modules import TableModule
 from paramserver.worker.api.model.model import Model
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.types.consistency import LINEARIZABLE
 
 log = logging.getLogger("paramserver")
@@ -33,7 +32,8 @@ def with_zero_rows(spec: TableSpec, given: Any, keys: Sequence[int]) -> Any:
 def store_missing_zero_rows(model: Model, modules: Mapping[str, TableModule]) -> None:
     """Write the padding rows that a model lacks, because an older release or a script without padding created it.
 
-    A stored row may have been trained, so it is never replaced.
+    A stored row may have been trained, so it is never replaced. A full table raises, because its readers would get
+    random values for the padding key.
     """
     padded = {name: np.array(module._padding_keys) for name, module in modules.items() if module._padding_keys}
     if not padded:
@@ -42,13 +42,9 @@ def store_missing_zero_rows(model: Model, modules: Mapping[str, TableModule]) ->
         table, keys = model.tables[name], padded[name][rows.any(axis=1)]
         if not len(keys):
             continue
-        try:
-            stored = table.contains(keys)
-            if not stored.all():
-                table.write(keys[~stored], np.zeros((len(keys[~stored]), rows.shape[1]), np.float32))
-        except (FailedPrecondition, InvalidArgument) as error:  # A server is too old, or the table is full.
-            log.warning("readers of table %r get random values for its padding key: %s", name, error)
-            continue
+        stored = table.contains(keys)
+        if not stored.all():
+            table.write(keys[~stored], np.zeros((len(keys[~stored]), rows.shape[1]), np.float32))
         # Another rank may have written the zeros since the first lookup.
         if stored.any() and modules[name]._bag_padding and table.lookup(keys[stored], consistency=LINEARIZABLE).any():
             log.warning(

@@ -16,6 +16,7 @@ from paramserver.model.spec import Mode, ModelSpec
 from paramserver.numerics.optimizers import sgd
 from paramserver.worker.adapters.pytorch.common import run_facts
 from paramserver.worker.adapters.pytorch.common.connection import OptimizerClient
+from paramserver.worker.adapters.pytorch.embedding.omitted_rows import without_rows
 from paramserver.worker.adapters.pytorch.optimizer.deadlocks import Deadlocks
 from paramserver.worker.adapters.pytorch.optimizer.gradients.all_reduce import AllReduce
 from paramserver.worker.adapters.pytorch.optimizer.gradients.collector import GradientCollector
@@ -180,7 +181,8 @@ class SingleProcess(Participant):
     @torch.no_grad()
     def broadcast_buffers(self, module: torch.nn.Module) -> None:
         parameters = {one for one, _ in module.named_parameters(remove_duplicate=False)}
-        state = module.state_dict(keep_vars=True)
+        with without_rows():
+            state = module.state_dict(keep_vars=True)
         buffers = {one: value for one, value in state.items() if one not in parameters and torch.is_tensor(value)}
         if not buffers:
             return

@@ -63,7 +63,7 @@ class ModuleTables:
         """The announced keys and the rows that the last step returned for them, by table name, version and edits."""
         for name, module in self._modules.items():
             check_free(name, module)
-            module._warn_if_initialized(name)
+            module._check_placeholder(name)
             self.specs[name] = module._spec(self._choose_optimizer(name, optimizer), name)
 
     def _choose_optimizer(self, name: str, optimizer: Any) -> RowOptimizer:
