@@ -7,7 +7,6 @@ backend.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -27,8 +26,6 @@ from paramserver.worker.group import WorkerGroup
 from paramserver.worker.types.tensors import Array
 
 __all__ = ["DiLoCo", "set_weights"]
-
-log = logging.getLogger("paramserver.diloco")
 
 
 class DiLoCo(keras.callbacks.Callback):
@@ -168,12 +165,11 @@ class DiLoCo(keras.callbacks.Callback):
         try:
             if self._joined and self._run is not None:
                 self._run.drain()
-                if not self._was_complete and not self._run.exchanges:
-                    log.warning(
-                        "fit() ended before the first exchange, so the run %r has learned nothing from it and the next "
-                        "fit() starts over; train for more than sync_every=%d batches",
-                        self._settings.name,
-                        self._settings.sync_every,
+                if not self._complete and not self._run.exchanges:
+                    raise FailedPrecondition(
+                        f"fit() ended before the first exchange, so the run {self._settings.name!r} has learned "
+                        "nothing from it",
+                        f"train for more than sync_every={self._settings.sync_every} batches, or lower sync_every",
                     )
                 if self._was_complete:
                     # The run was already complete, but Keras trains one batch before it can stop. Discard that batch.

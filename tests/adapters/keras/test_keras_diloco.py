@@ -123,9 +123,9 @@ def test_a_short_last_execution_counts_only_its_batches(run):
     assert (diloco.round, diloco.global_step) == (2, 16)
 
 
-def test_a_fit_without_an_exchange_warns(run, caplog):
-    model_of().fit(X, Y, callbacks=[paramserver.keras.DiLoCo(**run)], **FIT)
-    assert "fit() ended before the first exchange" in caplog.text
+def test_a_fit_without_an_exchange_raises(run):
+    with pytest.raises(FailedPrecondition, match="ended before the first exchange"):
+        model_of().fit(X, Y, callbacks=[paramserver.keras.DiLoCo(**run)], **FIT)
 
 
 def test_an_exchange_in_flight_does_not_undo_early_stopping(run):
