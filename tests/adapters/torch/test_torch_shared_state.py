@@ -201,7 +201,7 @@ def test_all_servers_and_workers_die_and_a_backup_resumes_elsewhere(servers, exp
             assert_same(run.train(STEPS)[0], expected[place])
 
 
-def test_readers_get_only_the_weights_of_each_step(servers, tmp_path, caplog):
+def test_readers_get_only_the_weights_of_each_step(servers, tmp_path):
     """Subscribers and weights-only files get the stored weights. A step outside the loop appears only after flush()."""
     net = Net()
     with (
@@ -218,8 +218,10 @@ def test_readers_get_only_the_weights_of_each_step(servers, tmp_path, caplog):
         with np.load(tmp_path / "weights.npz") as saved:
             assert_same({key: torch.from_numpy(saved[key]) for key in saved if "/" not in key}, weights)
         step_once(net, optimizer, 2)
-        assert not caplog.text.count("optimizer.flush()")
-        assert (optimizer.model.pull().version, caplog.text.count("optimizer.flush()")) == (2, 1)
+        for read in (optimizer.model.pull, lambda: optimizer.model.save(tmp_path / "early.npz")):
+            with pytest.raises(errors.FailedPrecondition, match=r"only the weights of step 2.*optimizer\.flush"):
+                read()
+        assert optimizer.model.pull(version=2).version == optimizer.model.save(tmp_path / "2.npz", step=2).step == 2
         with pytest.raises(errors.FailedPrecondition, match="upload it when step 3 begins"):
             optimizer.model.save(tmp_path / "early.npz", step=3)
         optimizer.flush()

@@ -116,7 +116,7 @@ class WorkerUpdate(SingleProcess):
         self._trailing = False
         """Whether a marked iteration has made a step. Backward passes then belong to it, until the next mark."""
         self._optimizer_digest = ""
-        self._marks = self._late = self._committed = self._warned_behind = False
+        self._marks = self._late = self._committed = False
         try:
             self._resume()
         except BaseException:
@@ -487,7 +487,8 @@ class WorkerUpdate(SingleProcess):
         """Finish pending uploads before the script reads `version` of the model, where None means the newest version.
 
         Raises:
-            FailedPrecondition: The workers have not uploaded that version yet, so the read would wait forever.
+            FailedPrecondition: The workers have not uploaded that version yet, so the read would wait forever, or
+                return earlier weights.
         """
         self.wait()
         if version == self.model.step > self._shares.version:
@@ -495,13 +496,12 @@ class WorkerUpdate(SingleProcess):
                 f"version {version} is not stored yet, because the workers upload it when step {version} begins",
                 "first call optimizer.flush() on every rank",
             )
-        if version is None and self._shares.version < self.model.step and not self._warned_behind:
-            self._warned_behind = True
-            log.warning(
-                "the servers have the weights of step %d, because the workers upload the weights of step %d only when "
-                "that step begins; to read the newer weights now, first call optimizer.flush() on every rank",
-                self._shares.version,
-                self.model.step,
+        if version is None and (stored := self._shares.version) < self.model.step:
+            raise FailedPrecondition(
+                f"the servers have only the weights of step {stored}, because the workers upload those of step "
+                f"{self.model.step} when that step begins",
+                f"first call optimizer.flush() on every rank; to accept the earlier weights, call "
+                f"pull(version={stored}) or save(path, step={stored})",
             )
 
     def _at_exit(self) -> None:
