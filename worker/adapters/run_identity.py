@@ -73,6 +73,13 @@ def reject(name: str, reason: str) -> NoReturn:
     )
 
 
+def lacks_state(cause: str, hint: str, *, accepted: bool) -> None:
+    """Raise FailedPrecondition for a restart that lacks state. If that is `accepted`, only log a warning."""
+    if not accepted:
+        raise FailedPrecondition(cause, f"{hint}; to continue regardless, pass exact_resume=False")
+    log.warning("%s; %s", cause, hint)
+
+
 def command_line() -> Facts:
     """Return a hash of the arguments of the user's script.
 
@@ -158,6 +165,11 @@ class RunIdentity:
         That happens if the script's weights differed from the run's newest weights.
         """
         return self._earlier is not None and not self._is_current()
+
+    @property
+    def continued(self) -> bool:
+        """Whether this thread has trained the run before and still had its weights, so that this is no restart."""
+        return self._earlier is not None and self._is_current()
 
     def _remember(self) -> None:
         _openings.first[self._key] = self._earlier or _Opening(self._model_id, self._initial, weakref.ref(self._model))

@@ -83,13 +83,15 @@ class Run:
         self.directory = directory / self.name
         self.directory.mkdir()
 
-    def fit(self, *callbacks, module=Module, ckpt_path=None, local_update=False, **settings):
+    def fit(self, *callbacks, module=Module, ckpt_path=None, local_update=False, exact_resume=True, **settings):
         L.seed_everything(1, verbose=False)
         net, history = module(), History()
         L.seed_everything(1, verbose=False)  # DDP and our strategy do this, but the default strategy does not.
         self.trainer = L.Trainer(
             **{"max_epochs": 3, "logger": False, "enable_progress_bar": False} | self.settings | settings,
-            strategy=ParamServerStrategy(name=self.name, servers=self.servers, local_update=local_update)
+            strategy=ParamServerStrategy(
+                name=self.name, servers=self.servers, local_update=local_update, exact_resume=exact_resume
+            )
             if self.servers
             else "auto",
             accelerator=devices.TYPE,
@@ -346,6 +348,23 @@ class SkippedStep(Module):
 def test_unsupported_feature_raises_an_error_that_names_it(servers, tmp_path, callbacks, settings, cause):
     with pytest.raises(errors.ParameterServerError, match=cause):
         Run(servers, tmp_path).fit(*callbacks, **settings)
+
+
+def test_state_in_checkpoint_hooks_is_rejected_at_the_first_start(servers, tmp_path):
+    """A restart would lose that state. A hook that only loads is allowed, and exact_resume=False accepts the loss."""
+
+    class Loads(Module):
+        def on_load_checkpoint(self, checkpoint):
+            self.seen = checkpoint.get("seen")
+
+    class Saves(Loads):
+        def on_save_checkpoint(self, checkpoint):
+            checkpoint["seen"] = 1
+
+    with pytest.raises(errors.FailedPrecondition, match=r"Saves\.on_load_checkpoint.*exact_resume=False"):
+        Run(servers, tmp_path).fit(module=Saves)
+    assert Run(servers, tmp_path, max_steps=1).fit(module=Saves, exact_resume=False)["step"] == 1
+    assert Run(servers, tmp_path, max_steps=1).fit(module=Loads)["step"] == 1
 
 
 def test_requeued_slurm_job_resumes_despite_lightnings_own_checkpoint(servers, tmp_path, monkeypatch):

@@ -41,19 +41,25 @@ def test_a_fold_or_trial_does_not_inherit_an_earlier_run(monkeypatch):
     [None, lambda opt, state: state.step, lambda opt, state: opt.model.step, lambda opt, _: next(opt.model.steps(9))],
     ids=["epochs from 0", "state.step", "model.step", "model.steps"],
 )
-def test_a_resumed_loop_that_ignores_its_step_is_told_so_once(monkeypatch, caplog, first):
-    params = {"w": np.zeros(3, np.float32)}
+def test_a_resumed_loop_that_ignores_its_step_raises_unless_that_is_accepted(monkeypatch, caplog, first):
+    def script(start, **options):
+        new_process(monkeypatch, "0")
+        with paramserver.connect(cluster.endpoints, timeout=100) as client:
+            optimizer = paramserver.jax.optimizer(client, "epochs", paramserver.sgd(1.0), **options)
+            state, weights = optimizer.init({"w": np.zeros(3, np.float32)}), optimizer.pull()
+            assert optimizer.model.rank == 0
+            assert first is None or first(optimizer, state) == start
+            for _ in range(2):
+                weights, state = optimizer.step(weights, state)
+            assert state.step == start + 2
+
     with Cluster(1) as cluster:
-        for resumed in (False, True):
-            new_process(monkeypatch, "0")
-            with paramserver.connect(cluster.endpoints, timeout=100) as client:
-                optimizer = paramserver.jax.optimizer(client, "epochs", paramserver.sgd(1.0))
-                state, weights = optimizer.init(params), optimizer.pull()
-                assert optimizer.model.rank == 0
-                assert first is None or first(optimizer, state) == 2 * resumed
-                for _ in range(2):
-                    weights, state = optimizer.step(weights, state)
-            assert caplog.text.count("resumes at step 2, but the loop has not read") == (resumed and first is None)
+        script(0)
+        if first is None:
+            with pytest.raises(FailedPrecondition, match=r"step 2, but the loop has not read.*exact_resume=False"):
+                script(2)
+        script(2, exact_resume=first is not None)
+    assert caplog.text.count("resumes at step 2, but the loop has not read") == (first is None)
 
 
 def test_a_change_widens_one_leaf_and_keeps_the_other(monkeypatch):
@@ -63,5 +69,7 @@ def test_a_change_widens_one_leaf_and_keeps_the_other(monkeypatch):
             params = {"low": np.zeros(1, np.float32), "top": np.zeros(width, np.float32)}
             with paramserver.connect(cluster.endpoints, timeout=100) as client:
                 optimizer = paramserver.jax.optimizer(client, "changed", paramserver.sgd(1.0), change=change)
-                found, _ = optimizer.step({name: one + 1 for name, one in params.items()}, optimizer.init(params))
+                state = optimizer.init(params)
+                assert state.step == day
+                found, _ = optimizer.step({name: one + 1 for name, one in params.items()}, state)
             assert (found["low"].tolist(), found["top"].tolist()) == ([-1 - day], [-max(1, day)] * width)

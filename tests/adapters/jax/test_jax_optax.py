@@ -165,7 +165,7 @@ def test_update_rejects_parameters_that_differ_from_the_servers(client):
     with pytest.raises(errors.FailedPrecondition, match=r"leaf 'dense.bias'.*differs from the servers'"):
         opt.update(PARAMS, state, halved)
     opt.model.close()
-    restarted = optimizer(client, name, optax.sgd(0.1))
+    restarted = optimizer(client, name, optax.sgd(0.1), exact_resume=False)
     with pytest.raises(errors.FailedPrecondition, match=r"pull\(\)"):
         restarted.update(PARAMS, restarted.init(PARAMS), PARAMS)
     assert restarted.model.step == 1

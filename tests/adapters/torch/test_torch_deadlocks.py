@@ -181,6 +181,7 @@ def test_a_rank_that_has_skipped_a_step_and_finished_ends_the_other_ranks_wait(o
 def run_batches(job, rank, batches, before=lambda: True):
     net, optimizer = wrap(job, rank)
     with optimizer:
+        assert optimizer.model.step in (0, 1)
         for batch in batches:
             assert before()
             guarded(net, optimizer, batch, rank)

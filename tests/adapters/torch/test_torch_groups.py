@@ -320,7 +320,7 @@ def recipe(net):
     return torch.optim.AdamW(groups, lr=0.02)
 
 
-def train_steps(layout, kind, until=6, stop=None, dropout=0.0, scaled=False, clip=False, **options):
+def train_steps(layout, kind, until=6, stop=None, dropout=0.0, scaled=False, clip=False, data=False, **options):
     worker, group = own_group(layout)
     if worker is None:
         return None
@@ -334,7 +334,9 @@ def train_steps(layout, kind, until=6, stop=None, dropout=0.0, scaled=False, cli
     ) as optimizer:
         scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.8)
         scaler = torch.amp.GradScaler(devices.TYPE, enabled=scaled)
-        optimizer.track(scheduler=scheduler, scaler=scaler if scaled else None)
+        optimizer.track(
+            scheduler=scheduler, scaler=scaler if scaled else None, data=torch.Generator() if data else None
+        )
         for step in optimizer.model.steps(until):
             optimizer.zero_grad()
             overflow = scaled and (step, dist.get_rank()) == (2, 3)
@@ -398,8 +400,11 @@ def test_a_restarted_group_resumes_bit_identically(processes, run, kind):
 
 
 def test_a_group_of_another_size_continues_the_schedule(processes, run):
-    processes.run(train_steps, layout=PAIRS, kind="ddp", stop=2, **run)
-    for result in processes.run(train_steps, layout=UNEVEN, kind="fsdp", **run):
+    """Its tracked data would start again, so the script must accept that."""
+    processes.run(train_steps, layout=PAIRS, kind="ddp", stop=2, data=True, **run)
+    for error in processes.errors(train_steps, layout=UNEVEN, kind="fsdp", data=True, **run):
+        assert "this group had 2 processes" in error
+    for result in processes.run(train_steps, layout=UNEVEN, kind="fsdp", data=True, exact_resume=False, **run):
         assert_close(result["weights"], in_one_process()[0])
 
 

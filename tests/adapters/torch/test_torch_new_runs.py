@@ -45,7 +45,7 @@ def counted(run, lr=0.1, steps=2, net=None):
 
 def plain(run, lr=0.1):
     net = torch.nn.Linear(4, 1)
-    with DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=lr), net, **run) as optimizer:
+    with DistributedOptimizer(torch.optim.SGD(net.parameters(), lr=lr), net, exact_resume=False, **run) as optimizer:
         step(net, optimizer)
 
 

@@ -230,7 +230,7 @@ def test_saved_weights_load_strictly_and_a_checkpoint_continues_the_run(servers,
         with pytest.raises(errors.CheckpointError, match="without --weights-only"):
             client.load(weights)
     with copy.wrap(stock, other) as optimizer:
-        step_once(other, optimizer, 3)
+        step_once(other, optimizer, optimizer.model.step)
     assert_equal(other, net)
 
 

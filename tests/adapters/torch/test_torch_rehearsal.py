@@ -50,7 +50,8 @@ WITH_RUN = {
     "optimizer.track(": "stack.callback(lambda: run.close()); run = Run(options.name, net=net, optimizer=optimizer, ",
     "optimizer.model.steps": "run.steps",
 }
-PORTS = {"Run": WITH_RUN, "DistributedOptimizer": {}}
+ACCEPTING = {"net, name=options.name)": "net, name=options.name, exact_resume=False)"}
+PORTS = {"Run": WITH_RUN, "DistributedOptimizer": ACCEPTING}
 
 
 def test_rehearsal_rejects_a_script_that_connects_to_other_servers(one_server, tmp_path, monkeypatch):

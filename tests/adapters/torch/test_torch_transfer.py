@@ -150,7 +150,7 @@ def test_all_ranks_and_restarts_get_rank_0s_frozen_weights(servers):
     def run(rank, seed, steps):
         net = Tuned(seed)
         with job.wrap(adamw(net), net, rank) as optimizer:
-            train(net, optimizer, steps, [rank])
+            train(net, optimizer, range(optimizer.model.step, steps.stop), [rank])
         return net
 
     job.run(lambda rank: run(rank, rank, range(2)))
@@ -209,7 +209,7 @@ def test_a_parameter_may_be_unfrozen_later_on_one_rank_and_across_a_restart(serv
         net = Tuned()
         net.above.requires_grad_(rank == 1 and steps[0] > 2)
         with job.wrap(adamw(net, everything=True), net, rank) as optimizer:
-            for step in steps:
+            for step in range(optimizer.model.step, steps.stop):
                 net.above.requires_grad_(rank == 1 and step >= 2)
                 train(net, optimizer, [step], [rank])
         return net
@@ -240,7 +240,7 @@ def test_a_model_in_the_released_order_resumes_and_skips_its_frozen_blocks(serve
     with job.wrap(adamw(net, everything=True), net, store_frozen=False) as optimizer:
         assert [tensor.name for tensor in optimizer.model.spec.tensors] == order
         traffic.clear()
-        train(net, optimizer, range(2, 4))
+        train(net, optimizer, range(optimizer.model.step, 4))
     assert traffic["received"] + traffic["pulled"] == 2 * TRAINED
     train(expected, adamw(expected, everything=True), range(4))
     assert_close(net, expected)
@@ -360,6 +360,7 @@ def run_half(job, original, traffic, *, steps=range(3), scaled=False, **options)
             optimizer.model.gather(None, step=steps[0], key="opened")
             traffic.clear()
             optimizer.model.gather(None, step=steps[0], key="cleared")
+            assert optimizer.model.step == steps[0]
             for step in steps:
                 optimizer.zero_grad()
                 with optimizer.no_sync():

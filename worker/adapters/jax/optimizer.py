@@ -17,7 +17,6 @@ transformations.
 from __future__ import annotations
 
 import inspect
-import logging
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -29,7 +28,7 @@ from paramserver.model.spec import Reduction
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.adapters.jax.optax_chain import Recipe, check_callers
 from paramserver.worker.adapters.jax.pytrees import TreeStructure, difference, import_jax, traced
-from paramserver.worker.adapters.run_identity import RunIdentity, identify_by_weights
+from paramserver.worker.adapters.run_identity import RunIdentity, identify_by_weights, lacks_state
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.environment import rank_from_environment
@@ -39,7 +38,6 @@ from paramserver.worker.types.spec import Asynchronous, Bsp
 
 __all__ = ["Optimizer", "State", "named", "optimizer", "rebuilt"]
 
-log = logging.getLogger("paramserver")
 _unread: set[int] = set()
 """The IDs of the states of resumed models, until the script reads their step."""
 
@@ -69,6 +67,7 @@ def optimizer(
     *,
     ranks: int | None = None,
     rank: int | None = None,
+    exact_resume: bool = True,
     **options: Any,
 ) -> Optimizer:
     """Create an optimizer that runs on the servers. It contacts no server until `init`.
@@ -80,6 +79,8 @@ def optimizer(
             apply to the mean gradient; or a server-side optimizer, such as `paramserver.adam(1e-3)`.
         ranks: The number of ranks. The default comes from `paramserver launch` or torchrun, or is 1.
         rank: The rank of this process. The default comes from the launcher, or is 0.
+        exact_resume: If True, the first step of a restarted script raises FailedPrecondition unless the script has read
+            the model's step, because its loop would begin again. If False, it continues with a warning.
         **options: Arguments of `Client.model`: `mode`, `reduction`, `non_finite`, `block_bytes`, `log_codec`, `codec`,
             `weights_codec`, `clip_norm`, `reject_norm`, `max_grad_norm`, `timeout` (in seconds), and `param_groups` and
             `frozen` with the names of leaves.
@@ -107,7 +108,8 @@ def optimizer(
             if options.get(option) is not None:
                 raise InvalidArgument(f"{option}= cannot be combined with this optax transformation", _EITHER)
         options |= decided
-    return Optimizer(client, name, {"optimizer": optimizer, "ranks": ranks, "rank": rank, **options}, recipe)
+    asked = {"optimizer": optimizer, "ranks": ranks, "rank": rank, **options}
+    return Optimizer(client, name, asked, recipe, exact_resume=exact_resume)
 
 
 _EITHER = "leave it out, or use a server-side optimizer such as paramserver.adam()"
@@ -134,7 +136,16 @@ class Optimizer:
         ```
     """
 
-    def __init__(self, client: Client, name: str, asked: dict[str, Any], recipe: Recipe | None = None) -> None:
+    def __init__(
+        self,
+        client: Client,
+        name: str,
+        asked: dict[str, Any],
+        recipe: Recipe | None = None,
+        *,
+        exact_resume: bool = True,
+    ) -> None:
+        self._exact_resume = exact_resume
         self._client = client
         self._name = name
         self._asked = asked
@@ -148,6 +159,7 @@ class Optimizer:
         self._magnitudes: dict[str, float] = {}
         """The largest absolute value of each leaf before the last `update`."""
         self._run: RunIdentity
+        self._first: State
 
     @property
     def model(self) -> Model:
@@ -178,7 +190,7 @@ class Optimizer:
                     f"model {self._name!r} was opened with other parameters: {difference(self._form, form)}",
                     "create a second optimizer with a different name for these parameters",
                 )
-            return State(self._model.step)
+            return self._first if self._model.step == self._first[0] else State(self._model.step)
         values = form.host(params, master=True)
         initial = values if self._asked["rank"] in (0, "any") else None
         if self._recipe is not None:
@@ -187,8 +199,7 @@ class Optimizer:
         self._run = identify_by_weights(self._client, model, values, self._asked.get("timeout"))
         self._model, self._form = model, form
         self._resumed, self._first = model.step > 0, State(model.step)
-        (_unread.add if self._resumed and not model.spec.mode.asynchronous else _unread.discard)(id(self._first))
-        steps_of(model).step_was_read = False
+        (_unread.add if self._resumed and self._asked["rank"] != "any" else _unread.discard)(id(self._first))
         return self._first
 
     def pull(self, *, timeout: float | None = None) -> Any:
@@ -241,7 +252,8 @@ class Optimizer:
 
         Raises:
             InvalidArgument: A leaf is invalid, or the call is inside `jit`.
-            FailedPrecondition: `init` was not called, or the state belongs to another step.
+            FailedPrecondition: `init` was not called, the state belongs to another step, or a restarted script has not
+                read the model's step.
             ParameterServerError: Any error of `Model.push_pull` or its future.
         """
         self._check_position()
@@ -335,9 +347,14 @@ class Optimizer:
         return self._form
 
     def _check_position(self) -> None:
-        if not steps_of(self.model).step_was_read and id(self._first) in _unread:
-            message = "model %r resumes at step %d, but the loop has not read that step, so it repeats its earlier "
-            log.warning(message + "batches; loop over opt.model.steps(n)", self._name, self._first.step)
+        if not steps_of(self.model).step_was_read and id(self._first) in _unread and not self._run.continued:
+            lacks_state(
+                f"model {self._name!r} resumes at step {self.model.step}, but the loop has not read that step, so it "
+                "would train the finished steps again",
+                "loop over opt.model.steps(n)",
+                accepted=not self._exact_resume,
+            )
+        _unread.discard(id(self._first))
 
     def _keep(self, weights: Mapping[str, Any]) -> Mapping[str, Any]:
         self._received = steps_of(self.model).step, weights

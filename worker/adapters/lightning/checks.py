@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from typing import Any
 
 import lightning.pytorch as pl
@@ -10,11 +9,10 @@ from lightning.pytorch.utilities.model_helpers import is_overridden
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 
 from paramserver.worker.adapters.pytorch.optimizer.weights.loading import first_step
+from paramserver.worker.adapters.run_identity import lacks_state
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound
 from paramserver.worker.types.consistency import LINEARIZABLE
-
-log = logging.getLogger("paramserver")
 
 _CLIP = "set Trainer(gradient_clip_val=...), which clips the mean gradient by its norm"
 _TUNE = "run the Tuner with another strategy first"
@@ -37,7 +35,7 @@ def unsupported(what: str, hint: str) -> InvalidArgument:
 
 
 def check_fit(trainer: pl.Trainer) -> None:
-    """Raise InvalidArgument for an unsupported setting, and warn about state that a restart would lose."""
+    """Raise InvalidArgument for an unsupported setting."""
     module = trainer.lightning_module
     if not module.automatic_optimization:
         hint = "return one optimizer, with several parameter groups if needed, and use automatic optimization"
@@ -57,12 +55,18 @@ def check_fit(trainer: pl.Trainer) -> None:
         for kind in type(callback).__mro__:
             if kind.__name__ in _CALLBACKS:
                 raise unsupported(f"the callback {type(callback).__name__}", _CALLBACKS[kind.__name__])
-    for owner, parent in ((module, pl.LightningModule), *((one, pl.Callback) for one in trainer.callbacks)):
+
+
+def check_checkpoint_hooks(trainer: pl.Trainer, *, exact_resume: bool) -> None:
+    """Raise FailedPrecondition if the module or a callback saves and loads state in hooks that a restart omits."""
+    owners = (trainer.lightning_module, pl.LightningModule), *((one, pl.Callback) for one in trainer.callbacks)
+    for owner, parent in owners:
         if is_overridden("on_load_checkpoint", owner, parent):
-            log.warning(
-                "a restart does not call %s.on_load_checkpoint(); keep the state that training depends on in a buffer "
-                "or in the state_dict() of a callback",
-                type(owner).__name__,
+            lacks_state(
+                f"a restart does not call {type(owner).__name__}.on_load_checkpoint()",
+                "keep the state that training depends on in a buffer or in the state_dict() of a callback",
+                # A hook that only loads, such as one that renames keys, has no state of its own.
+                accepted=not (exact_resume and is_overridden("on_save_checkpoint", owner, parent)),
             )
 
 

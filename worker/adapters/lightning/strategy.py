@@ -86,7 +86,7 @@ class ParamServerStrategy(ParallelStrategy):
                 small model `NAME.lightning` for collective calls outside the training loop.
             servers: The servers' addresses, or a `paramserver.Client`. None reads `PARAMSERVER_SERVERS`.
             timeout: How many seconds to wait for the servers or for another worker. The default is 600.
-            **options: Arguments for `DistributedOptimizer`, such as `local_update`, `codec` or `overlap`.
+            **options: Arguments for `DistributedOptimizer`, such as `local_update`, `codec` or `exact_resume`.
 
         Raises:
             InvalidArgument: An option is reserved for the launcher or the Trainer, or the environment is not valid.
@@ -160,6 +160,7 @@ class ParamServerStrategy(ParallelStrategy):
         trainer = self.lightning_module.trainer
         if trainer.state.fn == TrainerFn.FITTING:
             checks.check_fit(trainer)
+            checks.check_checkpoint_hooks(trainer, exact_resume=self._options.get("exact_resume", True))
             self._progress = FitProgress(trainer)
             self._closing.callback(self._progress.position.close)
         if len(self.parallel_devices) > self._ranks:

@@ -29,8 +29,9 @@ def tables(name, servers):
     net, keys = paramserver.torch.EmbeddingCollection(configs), {one: torch.tensor([3]) for one in names}
     sgd = torch.optim.SGD(net.parameters(), 1.0)
     with paramserver.torch.DistributedOptimizer(sgd, net, name=name, servers=servers) as optimizer:
-        sum(net(keys).values()).sum().backward()
-        optimizer.step()
+        for _ in range(optimizer.model.step, optimizer.model.step + 1):
+            sum(net(keys).values()).sum().backward()
+            optimizer.step()
         with torch.no_grad():
             (count,) = {round(-row.item()) for row in net(keys).values()}
     return count

@@ -78,6 +78,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         store_frozen: bool = True,
         local_update: bool = False,
         update_on: Literal["servers", "workers"] | None = None,
+        exact_resume: bool = True,
         **options: Any,
     ) -> None:
         """Open or create the model, claim a rank, and set the module to the model's weights.
@@ -121,6 +122,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 and any other optimizer runs on the workers. On the workers, `backward()` waits for the other ranks as
                 under DDP, and the script may change `.grad` and the weights. Each step then also uploads the weights
                 and the optimizer state.
+            exact_resume: If True, a restarted script raises FailedPrecondition before its first step if it is known
+                to lack state, such as its loop's position or its schedule. If False, it continues with a warning.
             **options: These options of `Client.model`: mode, codec, weights_codec, log_codec, reduction, non_finite,
                 block_bytes, initial_rows, change, reject_norm and clip_norm. `clip_norm` clips each rank's own
                 gradient.
@@ -143,6 +146,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             timeout=timeout,
             process_group=process_group,
             store_frozen=store_frozen,
+            exact_resume=exact_resume,
             model=options | {"max_grad_norm": max_grad_norm, "local_update": local_update},
         )
         participant: Participant

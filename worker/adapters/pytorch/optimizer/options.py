@@ -20,6 +20,7 @@ class Options:
     timeout: float | None
     process_group: Any
     store_frozen: bool
+    exact_resume: bool
     model: Mapping[str, Any]
     """The arguments that are passed on to `Client.model`."""
 
@@ -30,3 +31,8 @@ class Options:
     @property
     def elastic(self) -> bool:
         return bool(getattr(self.model.get("mode"), "elastic", False))
+
+    @property
+    def joins(self) -> bool:
+        """Whether a new worker may open a model that others have trained, so that it need not be a restart."""
+        return self.elastic or self.rank == "any"

@@ -20,6 +20,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import torch
+from torch.optim.lr_scheduler import ExponentialLR
 
 from paramserver.model.spec import ModelSpec
 from paramserver.worker.adapters.pytorch.common import internals, run_facts
@@ -31,12 +32,12 @@ from paramserver.worker.adapters.pytorch.optimizer.gradients.collector import Gr
 from paramserver.worker.adapters.pytorch.optimizer.gradients.final_gradients import FinalGradients
 from paramserver.worker.adapters.pytorch.optimizer.options import Options
 from paramserver.worker.adapters.pytorch.optimizer.settings import OptimizerSettings
-from paramserver.worker.adapters.pytorch.optimizer.state import moments
+from paramserver.worker.adapters.pytorch.optimizer.state import missing, moments
 from paramserver.worker.adapters.pytorch.optimizer.state.continuation import FIRST_STEP
 from paramserver.worker.adapters.pytorch.optimizer.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.optimizer.weights import loading
-from paramserver.worker.adapters.run_identity import DATA, RunIdentity
+from paramserver.worker.adapters.run_identity import DATA, RunIdentity, lacks_state
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, ParameterServerError
@@ -129,6 +130,7 @@ class Participant(abc.ABC):
         model = self.model
         self.check_run(lambda run: _check_tracked(run, given))
         tracker = self._new_tracker(given)
+        tracker.on_missing = self._on_missing
         tracker.iterations.checked = not (self.options.asynchronous or self.options.elastic)
         try:
             step, state = (None if self._imported else tracker.find()) or (model.step, None)
@@ -308,7 +310,7 @@ class Participant(abc.ABC):
 
     def read_state(self) -> dict[Any, Any] | None:
         """Download the servers' optimizer state by parameter, or warn and return None. It makes no collective call."""
-        model, parameters, checkpoint, missing = self.model, self._weights.parameters, None, False
+        model, parameters, checkpoint, gone = self.model, self._weights.parameters, None, False
         try:
             if model.step and self.has_moments and parameters:
                 servers = (None if self._left else self._own_client) or self.servers
@@ -316,7 +318,7 @@ class Participant(abc.ABC):
                     checkpoint = connection.client._read_dense(model.name, model.step, self._timeout)
         except ParameterServerError as error:
             # A restarted rank may be repeating a step that the servers have left. An error would end every restart.
-            if not (self._left or isinstance(error, FailedPrecondition)):
+            if not isinstance(error, FailedPrecondition):
                 raise
             message = (
                 "the optimizer state of step %d is unavailable (%s), so a state_dict() saved now lacks the moments"
@@ -324,10 +326,10 @@ class Participant(abc.ABC):
             log.warning(message, model.step, error.cause)
             if not internals.in_distributed_checkpoint():
                 return None
-            missing = True  # Loading needs tensors to write into. NaN keeps them from passing for real moments.
+            gone = True  # Loading needs tensors to write into. NaN keeps them from passing for real moments.
         found, groups = {}, self.settings.param_groups
         for name, entry in moments.entries(self._spec, checkpoint, groups, lambda name: parameters[name].requires_grad):
-            for key in entry.keys() - {"step"} if missing else ():
+            for key in entry.keys() - {"step"} if gone else ():
                 entry[key].fill_(torch.nan)
             # Keep the copy out of GPU memory, unless the original optimizer may now step with it.
             if is_sharded(parameters[name]) or self._left:
@@ -391,17 +393,50 @@ class Participant(abc.ABC):
         else:
             self.accept_checkpoint(updates, own=True)
 
+    # --- a restart that lacks state
+
     def _check_resumed(self) -> None:
-        """Raise an error or log a warning if the script resumes a run without having restored its own state."""
-        model = self.model
-        if self.tracker is not None or not self._opened_at or self.restored:
+        """Raise FailedPrecondition if the script resumes a run, but its loop or its schedule would start again."""
+        model, accepted = self.model, not self.options.exact_resume
+        if not (self._opened_at and model.step) or self.restored:
             return
-        resumes = f"model {model.name!r} resumes at step {model.step} without track()"
+        resumes = f"model {model.name!r} resumes at step {model.step}"
         hint = "call optimizer.track(scheduler=scheduler, ...) before the loop"
-        if self.settings.grouped and "initial_lr" in self.settings.param_groups[0]:
-            raise FailedPrecondition(f"{resumes}, so its learning rate schedule would start again", hint)
-        if (self.settings.grouped and not self._has_positions) or internals.has_scheduler(self.settings.owner):
-            log.warning("%s: the script must restore its schedule, data and random state itself; or %s", resumes, hint)
+        if self._schedule_restarts():
+            cause = f"{resumes} without a tracked scheduler, so its learning rate schedule would start again"
+            lacks_state(cause, hint, accepted=accepted)
+        if self._loop_restarts():
+            lacks_state(
+                f"{resumes}, but the loop has not read that step, so it would train the finished steps again",
+                "call track(), and loop over optimizer.model.steps(n) or optimizer.epochs(n)",
+                accepted=accepted,
+            )
+        elif self.tracker is None and self.settings.grouped and not self._has_positions:
+            message = "%s without track(): the script must restore its schedule, data and random state itself; or %s"
+            log.warning(message, resumes, hint)
+
+    def _schedule_restarts(self) -> bool:
+        settings, tracker = self.settings, self.tracker
+        scheduled = settings.grouped and "initial_lr" in settings.param_groups[0]
+        if tracker is None and settings.grouped:
+            return scheduled
+        if not (scheduled or internals.has_scheduler(settings.owner)):
+            return False
+        if tracker is not None and missing.may_hold_scheduler(tracker.targets):
+            return False
+        found = missing.unstarted_schedulers([settings.owner, *settings.members])
+        # The only state of an ExponentialLR is the rate, which `track()` restores.
+        return any(tracker is None or type(one) is not ExponentialLR for one in found)
+
+    def _loop_restarts(self) -> bool:
+        if self._has_positions or self.options.joins or self._run.continued:
+            return False
+        if any(missing.step_was_read(one.model) for one in (self, *self._neighbors())):
+            return False
+        return self.tracker is None or self.tracker.lacks_position
+
+    def _on_missing(self, state: missing.Missing) -> None:
+        lacks_state(*state, accepted=self.restored or self.options.joins or not self.options.exact_resume)
 
     # --- weights that were changed outside a step
 

@@ -88,9 +88,7 @@ class StateDicts:
             )
         if self._on_servers is not None:
             self._on_servers.forget()  # A distributed checkpoint is loaded into the downloaded tensors.
-        if moves:
-            participant.restored = True
-        elif not starts and not self._accept(step, stamp, state):
+        if not (moves or starts) and not self._accept(step, stamp, state):
             return
         for one, own in zip(members, saved["optimizers"] if len(members) > 1 else [saved], strict=True):
             load_exactly(one, own)

@@ -6,14 +6,16 @@ process, and broadcast the results to the other processes.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
 from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.optimizer.state.record_finder import KEY
-from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker, log
+from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker
 from paramserver.worker.api.model.gather import Gathered
+from paramserver.worker.api.model.loop import is_script
 from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.api.model.steps import ModelSteps
 from paramserver.worker.errors import FailedPrecondition
@@ -32,7 +34,13 @@ class GroupModel:
         self.name, self.rank, self.ranks = group.decide(
             lambda: (self.real.name, self.real.rank or 0, self.real.spec.ranks)
         )
+        self.step_was_read = False
         self.run(lambda: None)
+
+    @property
+    def step(self) -> int:
+        self.step_was_read = self.step_was_read or is_script(sys._getframe(1))
+        return int(self._step)
 
     @property
     def real(self) -> Model:
@@ -46,9 +54,10 @@ class GroupModel:
             function()
             return [self.real.step, self.real.grad_norm, self.real.skipped]
 
-        self.step, self.grad_norm, self.skipped = self._group.decide(state)
+        self._step, self.grad_norm, self.skipped = self._group.decide(state)
 
     def steps(self, until: int) -> Iterator[int]:
+        self.step_was_read = True
         if self.step >= until:
             self._group.decide(lambda: steps_of(self.real).warn_finished(until, "step"))
         while True:
@@ -98,11 +107,8 @@ class GroupTracker(Tracker):
         records = [Record(KEY, self._shared.rank, step, state) for state in states]
         if own and len(records) == self._group.size:
             return self._resumable(records[self._group.index], records[self._group.index])
-        if own and self._group.leads:
-            message = (
-                "this group had %d processes and now has %d, so its data and random state start from the beginning"
-            )
-            log.warning(message, len(records), self._group.size)
+        if own:
+            self._resized_group(len(records), self._group.size)
         return self._resumable(records[0], None)
 
     def _newest_plain(self) -> list[Any] | None:

@@ -52,7 +52,7 @@ from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
 from paramserver.worker.push.gradients import Norms
 from paramserver.worker.push.initial_values import SentByCaller
 
-_COMMON_OPTIONS = ("name", "rank", "ranks", "overlap", "unused", "timeout", "store_frozen")
+_COMMON_OPTIONS = ("name", "rank", "ranks", "overlap", "unused", "timeout", "store_frozen", "exact_resume")
 
 
 # The next four functions handle weights that the script loads after it creates the optimizer. They are the

@@ -41,6 +41,10 @@ class RecordKeeper(Protocol):
     def epoch(self) -> int: ...
     @property
     def phase_cause(self) -> str: ...
+    @property
+    def targets(self) -> list[Any]: ...
+    @property
+    def lacks_position(self) -> bool: ...
     def begin(self) -> None: ...
     def epochs(self, count: int) -> Iterator[int]: ...
     def enumerate(self, loader: Any) -> Iterator[tuple[int, Any]]: ...
@@ -78,6 +82,14 @@ class SecondaryOptimizer:
     @property
     def phase_cause(self) -> str:
         return self._tracker.phase_cause
+
+    @property
+    def targets(self) -> list[Any]:
+        return self._tracker.targets
+
+    @property
+    def lacks_position(self) -> bool:
+        return self._tracker.lacks_position
 
     def track(self, objects: Mapping[str, Any]) -> bool:
         """Add the objects from the follower's own `track()` call. Return False if that call is repeated or late."""

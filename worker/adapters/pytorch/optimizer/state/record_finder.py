@@ -9,6 +9,7 @@ from paramserver.model.spec import Mode
 from paramserver.wire.records import TRACKED_KEY, Record
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.optimizer.state.continuation import FIRST_STEP
+from paramserver.worker.adapters.pytorch.optimizer.state.missing import Missing
 from paramserver.worker.adapters.pytorch.optimizer.state.optimizer_state import OptimizerState
 from paramserver.worker.adapters.pytorch.resume.random_state import (
     exists,
@@ -29,6 +30,8 @@ class RecordFinder:
         """The earlier number of ranks, if that record precedes a `Change(ranks=)`."""
         self._moves: dict[str, str] = {}
         """Maps each device that the module used before the restart to the device that it uses now."""
+        self.missing: list[Missing] = []
+        """The tracked objects that this restart cannot restore, until the script has accepted that."""
 
     @property
     def _steps(self) -> ModelSteps:
@@ -61,12 +64,17 @@ class RecordFinder:
     def _resumable(self, record: Record | None, own: Record | None) -> tuple[int, dict[str, Any]] | None:
         model, step = self.model, self.model.step
         if record is None or record.step < step - 1:
-            if step:
-                message = "model %r resumes at step %d, which has no tracked state: %s will start from the beginning"
-                log.warning(message, model.name, step, self.state.names)
+            cause = f"model {model.name!r} resumes at step {step}, which has no tracked state"
+            if step and self.state.objects:
+                hint = "load a checkpoint that has the tracked state, or use a new model name"
+                self.missing.append(Missing(f"{cause}: {self.state.names} would start from the beginning", hint))
+            elif step:
+                log.warning("%s: the random state will start from the beginning", cause)
             return None
         value = record.value
         if "processes" in (state := plain_data.loads(value)):  # A process group stored this record.
+            if record is own:
+                self._resized_group(len(state["processes"]), 1)
             value, own = state["processes"][0], None
         self._moves = moves_between(plain_data.loads(value).get("devices", []), self.state.devices())
         state = self._decode(value)
@@ -88,6 +96,14 @@ class RecordFinder:
             state |= {"objects": kept | sources, "previous": None, "buffers": {}, "explicit": True}
             state |= {"random": mine.get("random"), "epoch": mine.get("epoch", 0)}
         return state.get(FIRST_STEP, record.step), state
+
+    def _resized_group(self, before: int, now: int) -> None:
+        cause = f"this group had {before} processes and now has {now}"
+        if any(one.is_source for one in self.state.objects.values()):
+            hint = f"restart it with {before} processes"
+            self.missing.append(Missing(f"{cause}, so its data and random state start from the beginning", hint))
+        else:
+            log.warning("%s, so its random state starts from the beginning", cause)
 
     def _decode(self, value: bytes) -> dict[str, Any]:
         """Decode a record.

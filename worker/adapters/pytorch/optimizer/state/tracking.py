@@ -35,6 +35,7 @@ from paramserver.worker.adapters.pytorch.optimizer import collectives
 from paramserver.worker.adapters.pytorch.optimizer.state.continuation import Continuation
 from paramserver.worker.adapters.pytorch.optimizer.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.optimizer.state.iterations import Iterations
+from paramserver.worker.adapters.pytorch.optimizer.state.missing import Missing, may_hold_position, step_was_read
 from paramserver.worker.adapters.pytorch.optimizer.state.optimizer_state import OptimizerState
 from paramserver.worker.adapters.pytorch.optimizer.state.record_finder import KEY, RecordFinder
 from paramserver.worker.adapters.pytorch.optimizer.state.step_state import LoopStyle, Phase, StepState
@@ -53,6 +54,7 @@ from paramserver.worker.errors import FailedPrecondition
 
 log = logging.getLogger("paramserver")
 
+_READS_STEP = "reads step"
 _ONE_STEP = (
     "call track() first on the optimizer that steps last and at most once per iteration, and loop over its "
     "model.steps() or a tracked loader, or call begin_step()"
@@ -61,6 +63,9 @@ _ONE_STEP = (
 
 class Tracker(RecordFinder):
     """Captures, stores and restores the records of one rank."""
+
+    on_missing: Callable[[Missing], None]
+    """Called for each item of `missing` before the first record is captured. It raises to reject the restart."""
 
     def __init__(
         self,
@@ -97,6 +102,10 @@ class Tracker(RecordFinder):
         """
         self._epoch = 0
         self._counts_epochs = False
+        self._read_step_before = False
+        """Whether the script read the model's step before the restart. It may do so only after each `step()`."""
+        self._resumes_later_pass = False
+        """Whether a loader resumes after its first pass, in a loop that shows no epochs."""
         self._epoch_begins = False
         """Whether `epochs` has yielded since the last step."""
         self._variables = LostVariables("track()")
@@ -155,6 +164,17 @@ class Tracker(RecordFinder):
         """Why a restart may have put this rank out of phase and what to do about that, or ""."""
         return self._continuation.gathers.cause or self.iterations.cause
 
+    @property
+    def targets(self) -> list[Any]:
+        return [one.target for state in self._states for one in state.objects.values()]
+
+    @property
+    def lacks_position(self) -> bool:
+        """Whether nothing but the model's step could tell a restarted loop where to begin."""
+        if self._read_step_before or self._counts_epochs or any(map(may_hold_position, self.targets)):
+            return False
+        return not self._loaders or self._resumes_later_pass
+
     def announce(self) -> None:
         """Send the names of the tracked objects with every step, so that the servers reject ranks that disagree."""
         self._steps.announce(self.state.names)
@@ -175,6 +195,7 @@ class Tracker(RecordFinder):
         """Restore the record that `find` returned, if there is one."""
         self._resumed = state
         if state is not None:
+            self._read_step_before = state.get(_READS_STEP, True)  # Records of 0.12.0 do not tell.
             self.iterations.resume(state.get("limit"))
             self._continuation.resume(state)
         self._restore()
@@ -193,6 +214,10 @@ class Tracker(RecordFinder):
         """Track the objects that were passed to a follower's `track()`."""
         follower.state.track(objects, self._fetch)
         self._check_names([follower])
+        if objects and follower.model.step and follower.find(self._resumed or {}) is None:
+            cause = f"model {follower.model.name!r} resumes at step {follower.model.step} without tracked state"
+            hint = "create and track the optimizers in the same order as before the restart"
+            self.missing.append(Missing(f"{cause}: {follower.state.names} would start from the beginning", hint))
         self._restore()
 
     def _check_names(self, followers: list[SecondaryOptimizer]) -> None:
@@ -352,6 +377,7 @@ class Tracker(RecordFinder):
                 if loader.passes > 1 and not loader.sources.epoch:
                     message = "%s resumes in pass %d over its data; to count epochs, use optimizer.epochs(n)"
                     log.warning(message, loader.name, loader.passes)
+                    self._resumes_later_pass = True
 
     def computing(self) -> None:
         """Note that a gradient was computed, and start storing the record while the backward pass continues."""
@@ -483,6 +509,11 @@ class Tracker(RecordFinder):
         return digest([plain_data.dumps(state, "the tracked state", STATE_BYTES_MAX)])
 
     def _capture(self, *, explicit: bool, **more: Any) -> bytes:
+        # A record would hide the missing state from the next restart.
+        while self.missing:
+            self.on_missing(self.missing[0])
+            del self.missing[0]
+        models = self.model, *(one.model for one in self.followers)
         state = {
             # Inside `step()`, the forward pass has already changed the buffers. Leave them out, because a restart
             # repeats that forward pass.
@@ -495,6 +526,7 @@ class Tracker(RecordFinder):
             "previous": None if explicit else self._previous,
             "sources": None if explicit else self._digest(),
             "limit": self.iterations.stored_limit,
+            _READS_STEP: self._read_step_before or any(map(step_was_read, models)),
         }
         return _encode(state | more)
 
