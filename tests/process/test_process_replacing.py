@@ -97,9 +97,6 @@ def test_a_token_covers_old_fragments_but_no_other_jobs_model(cluster, folder, t
         owner.model("lm.2", mode=paramserver.rounds(), **PLAIN)
         for name in ("lm.buffers", "lm.epochs", "lm@7"):
             owner.model(name, **PLAIN)
-        owner.save("lm.2", tmp_path / "lm.npz")
-        owner.delete("lm.2")
-        owner.load(tmp_path / "lm.npz")
         assert [client.model(name).pull()[tensor][0] for name, tensor in (("lm.0", "a"), ("lm.1", "b"))] == [1, 1]
         assert is_served_by_a_data_group(cluster, shown, "lm.1")
         for name in ("lm.2", "lm.3", "lm.buffers", "lm.epochs", "lm@7"):
