@@ -86,7 +86,7 @@ def test_a_finished_run_is_extended_from_the_servers_or_a_checkpoint(servers, ex
     with paramserver.connect(servers, timeout=60) as client:
         assert client.save(run.name, tmp_path / "run.npz").step == 3
         assert_same(run.train(STEPS)[0], expected[place])
-        client.load(tmp_path / "run.npz")
+        client.load(tmp_path / "run.npz", replace=True)
         run.acknowledged.clear()
         assert_same(run.train(STEPS)[1], expected[place])
         assert sum(model.name.startswith(f"{run.name}.") for model in client.models()) == 1 + (place == "workers")

@@ -341,7 +341,7 @@ class TableModule(torch.nn.Module):
             errors: list[str] = arguments[-1]
             errors.append(f"{prefix}weight cannot be loaded: {_NO_WEIGHT}")
         elif self._read is None or self._notify is not None:
-            remedy = "call attach_tables first" if self._read is None else "restore them with client.load(path)"
+            remedy = "call attach_tables first" if self._read is None else "use client.load(path, replace=True)"
             if _has_exported_rows():
                 warnings.warn(_NOT_LOADED, stacklevel=1)
             missing: list[str] = arguments[-3]
