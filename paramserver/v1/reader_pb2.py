@@ -14,7 +14,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bparamserver/v1/reader.proto\x12\x0eparamserver.v1\"t\n\x0eGetRowsRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12)\n\x06tables\x18\x02 \x03(\x0b\x32\x19.paramserver.v1.TableKeys\x12\x12\n\nbounded_ms\x18\x03 \x01(\r\x12\x14\n\x0c\x63luster_name\x18\x04 \x01(\t\"(\n\tTableKeys\x12\r\n\x05table\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x02 \x03(\x10\"q\n\x0fGetRowsResponse\x12)\n\x06tables\x18\x01 \x03(\x0b\x32\x19.paramserver.v1.TableRows\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x12\n\ngeneration\x18\x03 \x01(\r\x12\x0e\n\x06\x61ge_ms\x18\x04 \x01(\r\"7\n\tTableRows\x12\r\n\x05table\x18\x01 \x01(\t\x12\x0b\n\x03\x64im\x18\x02 \x01(\r\x12\x0e\n\x06values\x18\x03 \x03(\x02\"[\n\x11GetTensorsRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\r\n\x05names\x18\x02 \x03(\t\x12\x12\n\nbounded_ms\x18\x03 \x01(\r\x12\x14\n\x0c\x63luster_name\x18\x04 \x01(\t\"\x86\x01\n\x12GetTensorsResponse\x12-\n\x07tensors\x18\x01 \x03(\x0b\x32\x1c.paramserver.v1.TensorValues\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x12\n\ngeneration\x18\x03 \x01(\r\x12\x0e\n\x06\x61ge_ms\x18\x04 \x01(\r\x12\x0c\n\x04more\x18\x05 \x01(\x08\"K\n\x0cTensorValues\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05shape\x18\x02 \x03(\x03\x12\x0e\n\x06values\x18\x03 \x03(\x02\x12\x0e\n\x06offset\x18\x04 \x01(\x04\x32\xd8\x02\n\x06Reader\x12J\n\x07GetRows\x12\x1e.paramserver.v1.GetRowsRequest\x1a\x1f.paramserver.v1.GetRowsResponse\x12Q\n\nStreamRows\x12\x1e.paramserver.v1.GetRowsRequest\x1a\x1f.paramserver.v1.GetRowsResponse(\x01\x30\x01\x12S\n\nGetTensors\x12!.paramserver.v1.GetTensorsRequest\x1a\".paramserver.v1.GetTensorsResponse\x12Z\n\rStreamTensors\x12!.paramserver.v1.GetTensorsRequest\x1a\".paramserver.v1.GetTensorsResponse(\x01\x30\x01\x42@\n\x11io.paramserver.v1B\x0bReaderProtoP\x01Z\x1cparamserver/v1;paramserverv1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bparamserver/v1/reader.proto\x12\x0eparamserver.v1\"\xaa\x01\n\x0eGetRowsRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12)\n\x06tables\x18\x02 \x03(\x0b\x32\x19.paramserver.v1.TableKeys\x12\x12\n\nbounded_ms\x18\x03 \x01(\r\x12\x14\n\x0c\x63luster_name\x18\x04 \x01(\t\x12\x34\n\x0b\x63onsistency\x18\x05 \x01(\x0e\x32\x1f.paramserver.v1.ReadConsistency\"(\n\tTableKeys\x12\r\n\x05table\x18\x01 \x01(\t\x12\x0c\n\x04keys\x18\x02 \x03(\x10\"\x86\x01\n\x0fGetRowsResponse\x12)\n\x06tables\x18\x01 \x03(\x0b\x32\x19.paramserver.v1.TableRows\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x12\n\ngeneration\x18\x03 \x01(\r\x12\x0e\n\x06\x61ge_ms\x18\x04 \x01(\r\x12\x13\n\x0bunconfirmed\x18\x05 \x01(\x08\"7\n\tTableRows\x12\r\n\x05table\x18\x01 \x01(\t\x12\x0b\n\x03\x64im\x18\x02 \x01(\r\x12\x0e\n\x06values\x18\x03 \x03(\x02\"\x91\x01\n\x11GetTensorsRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\r\n\x05names\x18\x02 \x03(\t\x12\x12\n\nbounded_ms\x18\x03 \x01(\r\x12\x14\n\x0c\x63luster_name\x18\x04 \x01(\t\x12\x34\n\x0b\x63onsistency\x18\x05 \x01(\x0e\x32\x1f.paramserver.v1.ReadConsistency\"\x9b\x01\n\x12GetTensorsResponse\x12-\n\x07tensors\x18\x01 \x03(\x0b\x32\x1c.paramserver.v1.TensorValues\x12\x0f\n\x07version\x18\x02 \x01(\x04\x12\x12\n\ngeneration\x18\x03 \x01(\r\x12\x0e\n\x06\x61ge_ms\x18\x04 \x01(\r\x12\x0c\n\x04more\x18\x05 \x01(\x08\x12\x13\n\x0bunconfirmed\x18\x06 \x01(\x08\"K\n\x0cTensorValues\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05shape\x18\x02 \x03(\x03\x12\x0e\n\x06values\x18\x03 \x03(\x02\x12\x0e\n\x06offset\x18\x04 \x01(\x04*D\n\x0fReadConsistency\x12 \n\x1cREAD_CONSISTENCY_UNSPECIFIED\x10\x00\x12\x0f\n\x0b\x41LLOW_STALE\x10\x01\x32\xd8\x02\n\x06Reader\x12J\n\x07GetRows\x12\x1e.paramserver.v1.GetRowsRequest\x1a\x1f.paramserver.v1.GetRowsResponse\x12Q\n\nStreamRows\x12\x1e.paramserver.v1.GetRowsRequest\x1a\x1f.paramserver.v1.GetRowsResponse(\x01\x30\x01\x12S\n\nGetTensors\x12!.paramserver.v1.GetTensorsRequest\x1a\".paramserver.v1.GetTensorsResponse\x12Z\n\rStreamTensors\x12!.paramserver.v1.GetTensorsRequest\x1a\".paramserver.v1.GetTensorsResponse(\x01\x30\x01\x42@\n\x11io.paramserver.v1B\x0bReaderProtoP\x01Z\x1cparamserver/v1;paramserverv1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -22,20 +22,22 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'paramserver.v1.reader_pb2',
 if _descriptor._USE_C_DESCRIPTORS == False:
   _globals['DESCRIPTOR']._options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\021io.paramserver.v1B\013ReaderProtoP\001Z\034paramserver/v1;paramserverv1'
-  _globals['_GETROWSREQUEST']._serialized_start=47
-  _globals['_GETROWSREQUEST']._serialized_end=163
-  _globals['_TABLEKEYS']._serialized_start=165
-  _globals['_TABLEKEYS']._serialized_end=205
-  _globals['_GETROWSRESPONSE']._serialized_start=207
-  _globals['_GETROWSRESPONSE']._serialized_end=320
-  _globals['_TABLEROWS']._serialized_start=322
-  _globals['_TABLEROWS']._serialized_end=377
-  _globals['_GETTENSORSREQUEST']._serialized_start=379
-  _globals['_GETTENSORSREQUEST']._serialized_end=470
-  _globals['_GETTENSORSRESPONSE']._serialized_start=473
-  _globals['_GETTENSORSRESPONSE']._serialized_end=607
-  _globals['_TENSORVALUES']._serialized_start=609
-  _globals['_TENSORVALUES']._serialized_end=684
-  _globals['_READER']._serialized_start=687
-  _globals['_READER']._serialized_end=1031
+  _globals['_READCONSISTENCY']._serialized_start=839
+  _globals['_READCONSISTENCY']._serialized_end=907
+  _globals['_GETROWSREQUEST']._serialized_start=48
+  _globals['_GETROWSREQUEST']._serialized_end=218
+  _globals['_TABLEKEYS']._serialized_start=220
+  _globals['_TABLEKEYS']._serialized_end=260
+  _globals['_GETROWSRESPONSE']._serialized_start=263
+  _globals['_GETROWSRESPONSE']._serialized_end=397
+  _globals['_TABLEROWS']._serialized_start=399
+  _globals['_TABLEROWS']._serialized_end=454
+  _globals['_GETTENSORSREQUEST']._serialized_start=457
+  _globals['_GETTENSORSREQUEST']._serialized_end=602
+  _globals['_GETTENSORSRESPONSE']._serialized_start=605
+  _globals['_GETTENSORSRESPONSE']._serialized_end=760
+  _globals['_TENSORVALUES']._serialized_start=762
+  _globals['_TENSORVALUES']._serialized_end=837
+  _globals['_READER']._serialized_start=910
+  _globals['_READER']._serialized_end=1254
 # @@protoc_insertion_point(module_scope)

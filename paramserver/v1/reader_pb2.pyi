@@ -9,10 +9,40 @@ import builtins
 import collections.abc
 import google.protobuf.descriptor
 import google.protobuf.internal.containers
+import google.protobuf.internal.enum_type_wrapper
 import google.protobuf.message
+import sys
 import typing
 
+if sys.version_info >= (3, 10):
+    import typing as typing_extensions
+else:
+    import typing_extensions
+
 DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+
+class _ReadConsistency:
+    ValueType = typing.NewType("ValueType", builtins.int)
+    V: typing_extensions.TypeAlias = ValueType
+
+class _ReadConsistencyEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_ReadConsistency.ValueType], builtins.type):
+    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+    READ_CONSISTENCY_UNSPECIFIED: _ReadConsistency.ValueType  # 0
+    """The read meets `bounded_ms`, or it fails."""
+    ALLOW_STALE: _ReadConsistency.ValueType  # 1
+    """The read is linearizable if a majority can confirm it. Otherwise, it returns the state of the most advanced replica,
+    and sets `unconfirmed`. `bounded_ms` must be 0. Servers before 0.13.0 ignore this value.
+    """
+
+class ReadConsistency(_ReadConsistency, metaclass=_ReadConsistencyEnumTypeWrapper): ...
+
+READ_CONSISTENCY_UNSPECIFIED: ReadConsistency.ValueType  # 0
+"""The read meets `bounded_ms`, or it fails."""
+ALLOW_STALE: ReadConsistency.ValueType  # 1
+"""The read is linearizable if a majority can confirm it. Otherwise, it returns the state of the most advanced replica,
+and sets `unconfirmed`. `bounded_ms` must be 0. Servers before 0.13.0 ignore this value.
+"""
+global___ReadConsistency = ReadConsistency
 
 @typing.final
 class GetRowsRequest(google.protobuf.message.Message):
@@ -22,6 +52,7 @@ class GetRowsRequest(google.protobuf.message.Message):
     TABLES_FIELD_NUMBER: builtins.int
     BOUNDED_MS_FIELD_NUMBER: builtins.int
     CLUSTER_NAME_FIELD_NUMBER: builtins.int
+    CONSISTENCY_FIELD_NUMBER: builtins.int
     model: builtins.str
     """The model's name."""
     bounded_ms: builtins.int
@@ -30,6 +61,7 @@ class GetRowsRequest(google.protobuf.message.Message):
     """
     cluster_name: builtins.str
     """If this is set, a server with another --cluster-name rejects the request."""
+    consistency: global___ReadConsistency.ValueType
     @property
     def tables(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TableKeys]: ...
     def __init__(
@@ -39,8 +71,9 @@ class GetRowsRequest(google.protobuf.message.Message):
         tables: collections.abc.Iterable[global___TableKeys] | None = ...,
         bounded_ms: builtins.int = ...,
         cluster_name: builtins.str = ...,
+        consistency: global___ReadConsistency.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bounded_ms", b"bounded_ms", "cluster_name", b"cluster_name", "model", b"model", "tables", b"tables"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bounded_ms", b"bounded_ms", "cluster_name", b"cluster_name", "consistency", b"consistency", "model", b"model", "tables", b"tables"]) -> None: ...
 
 global___GetRowsRequest = GetRowsRequest
 
@@ -74,12 +107,15 @@ class GetRowsResponse(google.protobuf.message.Message):
     VERSION_FIELD_NUMBER: builtins.int
     GENERATION_FIELD_NUMBER: builtins.int
     AGE_MS_FIELD_NUMBER: builtins.int
+    UNCONFIRMED_FIELD_NUMBER: builtins.int
     version: builtins.int
     """The number of steps that the rows include. In an asynchronous model, it is a lower limit on their pushes."""
     generation: builtins.int
     """Rises when the model is changed, divided or loaded from a checkpoint."""
     age_ms: builtins.int
     """With `bounded_ms`, an upper limit on the age of the result."""
+    unconfirmed: builtins.bool
+    """With ALLOW_STALE, no majority has confirmed the result, so it may have any age."""
     @property
     def tables(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TableRows]:
         """In the order of the request."""
@@ -91,8 +127,9 @@ class GetRowsResponse(google.protobuf.message.Message):
         version: builtins.int = ...,
         generation: builtins.int = ...,
         age_ms: builtins.int = ...,
+        unconfirmed: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "generation", b"generation", "tables", b"tables", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "generation", b"generation", "tables", b"tables", "unconfirmed", b"unconfirmed", "version", b"version"]) -> None: ...
 
 global___GetRowsResponse = GetRowsResponse
 
@@ -128,10 +165,12 @@ class GetTensorsRequest(google.protobuf.message.Message):
     NAMES_FIELD_NUMBER: builtins.int
     BOUNDED_MS_FIELD_NUMBER: builtins.int
     CLUSTER_NAME_FIELD_NUMBER: builtins.int
+    CONSISTENCY_FIELD_NUMBER: builtins.int
     model: builtins.str
     bounded_ms: builtins.int
-    """This field and the next are as in GetRowsRequest."""
+    """This field and the next two are as in GetRowsRequest."""
     cluster_name: builtins.str
+    consistency: global___ReadConsistency.ValueType
     @property
     def names(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The names or aliases of tensors. An empty list selects all tensors."""
@@ -143,8 +182,9 @@ class GetTensorsRequest(google.protobuf.message.Message):
         names: collections.abc.Iterable[builtins.str] | None = ...,
         bounded_ms: builtins.int = ...,
         cluster_name: builtins.str = ...,
+        consistency: global___ReadConsistency.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bounded_ms", b"bounded_ms", "cluster_name", b"cluster_name", "model", b"model", "names", b"names"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["bounded_ms", b"bounded_ms", "cluster_name", b"cluster_name", "consistency", b"consistency", "model", b"model", "names", b"names"]) -> None: ...
 
 global___GetTensorsRequest = GetTensorsRequest
 
@@ -157,12 +197,15 @@ class GetTensorsResponse(google.protobuf.message.Message):
     GENERATION_FIELD_NUMBER: builtins.int
     AGE_MS_FIELD_NUMBER: builtins.int
     MORE_FIELD_NUMBER: builtins.int
+    UNCONFIRMED_FIELD_NUMBER: builtins.int
     version: builtins.int
     """This field and the next two are as in GetRowsResponse."""
     generation: builtins.int
     age_ms: builtins.int
     more: builtins.bool
     """In StreamTensors, whether the next response continues this one."""
+    unconfirmed: builtins.bool
+    """As in GetRowsResponse."""
     @property
     def tensors(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TensorValues]:
         """In the order of the request, or else of the model."""
@@ -175,8 +218,9 @@ class GetTensorsResponse(google.protobuf.message.Message):
         generation: builtins.int = ...,
         age_ms: builtins.int = ...,
         more: builtins.bool = ...,
+        unconfirmed: builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "generation", b"generation", "more", b"more", "tensors", b"tensors", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "generation", b"generation", "more", b"more", "tensors", b"tensors", "unconfirmed", b"unconfirmed", "version", b"version"]) -> None: ...
 
 global___GetTensorsResponse = GetTensorsResponse
 

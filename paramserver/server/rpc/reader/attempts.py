@@ -28,6 +28,7 @@ class Attempts:
         deadline_s: When the read fails. That is before the caller's deadline, so that the caller learns the cause.
         silence_s: How long each replica may be silent. A short deadline still leaves time for another replica.
         named_since_s: The model must have had its name at some time after this.
+        confirmed: False if the latest attempt has succeeded without a confirmation, which needs `ALLOW_STALE`.
     """
 
     def __init__(self, arrived_s: float, bounded_ms: int, time_left_s: float | None, patience: float) -> None:
@@ -40,6 +41,7 @@ class Attempts:
         self.deadline_s = arrived_s + self._limit_s
         self.silence_s = min(SILENCE_S * patience, self._limit_s / 3)
         self.named_since_s = arrived_s - bounded_ms / 1000
+        self.confirmed = True
 
     async def result_of(self, attempt: Awaitable[Result]) -> Result | None:
         """Return the result, or None if another attempt may succeed. Raises `Refusal` otherwise."""
@@ -67,8 +69,11 @@ class Attempts:
             return 0
         return max(values_age_ms, math.ceil(1000 * (self.arrived_s - named_s)))
 
-    def exhausted(self, model: str) -> Refusal:
+    def exhausted(self, model: str, *, allow_stale: bool) -> Refusal:
         """Return the error for a read whose time is up."""
         cause = self._cause or Refusal(Reason.UNCONFIRMED, "no replica has responded")
         message = f"the server could not read {model!r} within {self._limit_s:.3g} s: {cause.message}"
-        return Refusal(Reason.UNCONFIRMED, message, hint=cause.hint or "try another server", group=cause.group)
+        hint = cause.hint or "try another server"
+        if not allow_stale:
+            hint += "; to accept old data without a majority, set consistency to ALLOW_STALE"
+        return Refusal(Reason.UNCONFIRMED, message, hint=hint, group=cause.group)

@@ -91,6 +91,8 @@ class DirectRows:
         if named_s is None or (rows := self._rows.at_once(model.tables, lookup, confirmed)) is None:
             return None
         progress.version = min(part.version for part in rows.parts)
+        for block, part in enumerate(rows.parts, model.layout.blocks):
+            progress.floors[block] = part.newest, part.edits
         progress.sources = dict.fromkeys(model.groups, self._router.node)
         self._load.stream(model.groups[0], model.model).pulled(read.size_bytes)
         age_ms = attempts.age_ms(named_s, rows.age_ms)

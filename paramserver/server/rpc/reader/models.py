@@ -8,7 +8,9 @@ the same consistency as its values.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+import contextlib
+import math
+from collections.abc import Mapping, Sequence
 from functools import cached_property, partial
 from typing import NamedTuple
 from weakref import WeakValueDictionary
@@ -24,7 +26,7 @@ from paramserver.numerics.tables.spec import MEMBER_BITS
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.state import ShardRecord
-from paramserver.server.rpc.freshness import Confirmation, Freshness
+from paramserver.server.rpc.freshness import HINT, Confirmation, Freshness
 from paramserver.server.rpc.local_rows import TableModel
 from paramserver.server.rpc.reader.routing import Router
 from paramserver.v1 import paramserver_pb2 as pb
@@ -107,6 +109,10 @@ class Found:
     message: pb.ModelSpec | None = None
     """The spec as another node sent it."""
 
+    @property
+    def confirmed(self) -> bool:
+        return self.as_of_s > -math.inf
+
 
 class Names:
     """Maps names to models. Times are those of the event loop's clock."""
@@ -118,12 +124,16 @@ class Names:
         self._known: dict[str, Found] = {}
         self._asking: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
-    async def find(self, name: str, since_s: float, timeout_s: float) -> Found:
+    async def find(self, name: str, since_s: float, timeout_s: float, *, allow_stale: bool = False) -> Found:
         """Return the model that had the name at some time after `since_s`. Raises `Refusal`.
 
         Each replica gets `timeout_s` to respond. Only a new confirmation shows that a model is missing.
+        With `allow_stale`, the result is not `confirmed` if no replica could confirm it.
         """
-        return await self._router.ask(CATALOGUE_GROUP, partial(self._find_at, name, since_s, timeout_s))
+        attempt = partial(self._find_at, name, since_s, timeout_s)
+        if allow_stale:
+            return await self._router.ask_or_fall_back(CATALOGUE_GROUP, attempt, partial(self._newest, name, timeout_s))
+        return await self._router.ask(CATALOGUE_GROUP, attempt)
 
     async def current_spec(self, name: str) -> ModelSpec | None:
         """Return the spec of the model that has the name now, or None. Raises `Refusal`."""
@@ -178,6 +188,24 @@ class Names:
             raise Refusal(Reason.NOT_READY, "this node's replica of group 0 was replaced")
         return self._look_up(name, confirmed.as_of_s)
 
+    async def _newest(self, name: str, timeout_s: float, applied: Mapping[NodeId, int]) -> Found:
+        """Return the newest open model of this name that one of these replicas knows, without a confirmation."""
+        known: dict[int, Found] = {}
+        for node, index in applied.items():
+            with contextlib.suppress(Refusal):
+                if node != self._router.node:
+                    found = self._keep(name, await self._describe(name, timeout_s, node, unconfirmed=True))
+                elif index:  # A replica that cannot be read reports no index.
+                    found = self._look_up(name, -math.inf)
+                else:
+                    continue
+                if found.model is not None and found.open:
+                    known[found.model.model] = found
+        if not known:
+            message = f"group 0 has no leader, and none of its reachable replicas knows a model {name!r}"
+            raise Refusal(Reason.UNCONFIRMED, message, hint=HINT, group=CATALOGUE_GROUP)
+        return known[max(known)]
+
     def _look_up(self, name: str, as_of_s: float) -> Found:
         model, record = self.last(name), self._catalogue.named(self._catalogue.known_as(name))
         if record is None:
@@ -186,8 +214,9 @@ class Names:
             model = NamedModel(record.model, record.generation, record.placement_epoch, record.spec, record.shards)
         return self._keep(name, Found(model, record.open, as_of_s))
 
-    async def _describe(self, name: str, timeout_s: float, node: NodeId) -> Found:
-        began_s, request = asyncio.get_running_loop().time(), pb.DescribeModelRequest(name=name)
+    async def _describe(self, name: str, timeout_s: float, node: NodeId, *, unconfirmed: bool = False) -> Found:
+        began_s = -math.inf if unconfirmed else asyncio.get_running_loop().time()
+        request = pb.DescribeModelRequest(name=name, unconfirmed=unconfirmed)
         try:
             described = await self._router.call(node, Method.DESCRIBE_MODEL, request, timeout_s)
         except Refusal as refusal:

@@ -67,9 +67,11 @@ class RowsRead:
             self._names.append(asked.table)
             self.keys.append((place.position, _stored(asked.table, place, np.fromiter(keys, np.int64, len(keys)))))
 
-    def response(self, values: Flat, version: int, age_ms: int) -> bytes:
+    def response(self, values: Flat, version: int, age_ms: int, *, confirmed: bool = True) -> bytes:
         """Encode the response, given the rows of all `keys` as one flat array."""
-        header = reader_pb2.GetRowsResponse(version=version, generation=self.model.generation, age_ms=age_ms)
+        header = reader_pb2.GetRowsResponse(
+            version=version, generation=self.model.generation, age_ms=age_ms, unconfirmed=not confirmed
+        )
         parts: list[bytes | memoryview] = [header.SerializeToString()]
         start = 0
         for name, (position, keys) in zip(self._names, self.keys, strict=True):
@@ -179,9 +181,10 @@ class TensorsRead:
                 before = _entry_before(described.SerializeToString(), FLOAT.itemsize * (share.stop - start))
                 yield b"".join((before, *self._values(share)))
 
-    def response(self, entries: Sequence[bytes], version: int, age_ms: int, *, more: bool) -> bytes:
-        generation = self.model.generation
-        header = reader_pb2.GetTensorsResponse(version=version, generation=generation, age_ms=age_ms, more=more)
+    def response(self, entries: Sequence[bytes], version: int, age_ms: int, *, more: bool, confirmed: bool) -> bytes:
+        header = reader_pb2.GetTensorsResponse(
+            version=version, generation=self.model.generation, age_ms=age_ms, more=more, unconfirmed=not confirmed
+        )
         return b"".join((header.SerializeToString(), *entries))
 
     def _values(self, share: slice) -> Iterator[memoryview]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict
-from collections.abc import Awaitable, Iterable, Sequence
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from dataclasses import field
 from functools import partial
 from typing import Any
@@ -27,7 +27,7 @@ from paramserver.server.rpc.local_rows import LocalRows
 from paramserver.server.rpc.pace import Pace
 from paramserver.server.rpc.pull import PullRequirement, PullService
 from paramserver.server.rpc.reader.models import NamedModel
-from paramserver.server.rpc.reader.routing import Router
+from paramserver.server.rpc.reader.routing import FINAL, Router
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.methods import Method
 from paramserver.wire.prepared import EXACT, LINEARIZABLE, Request
@@ -42,7 +42,7 @@ _NO_HASHES = np.empty(0, HASH)
 class Piece:
     """A block of weights, or the rows of `hashes` in the part with this block number.
 
-    `hashes` has the ascending hashes of each table, by its position. Fetching sets the last four fields.
+    `hashes` has the ascending hashes of each table, by its position. Fetching sets the fields after it.
     """
 
     group: GroupId
@@ -54,6 +54,9 @@ class Piece:
     age_ms: int = 0
     edits: int = 0
     """The part's number of writes and deletions. They keep the version, so a second read names them too (R14)."""
+    newest: int = 0
+    """The highest version that the payload may include."""
+    confirmed: bool = True
 
 
 @dataclass(slots=True)
@@ -61,7 +64,7 @@ class Progress:
     """What one stream has returned of one model, so that it never goes back.
 
     One replica's state only advances. Another replica may be behind it, even within a staleness limit, so the first
-    read there is linearizable.
+    read there is linearizable. A read without a confirmation relies on `floors` instead.
     """
 
     model: int = 0
@@ -69,6 +72,8 @@ class Progress:
     """Every block and part has this version, or will reach it."""
     sources: dict[GroupId, NodeId] = field(default_factory=dict)
     """The node that served each group last."""
+    floors: dict[int, tuple[int, int]] = field(default_factory=dict)
+    """For each block or part, the highest version and number of edits that a response may have included."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -79,6 +84,7 @@ class Wanted:
     progress: Progress
     bounded_ms: int
     timeout_s: float
+    allow_stale: bool = False
 
 
 class Replicas:
@@ -99,20 +105,46 @@ class Replicas:
         if not wanted.model.spec.mode.asynchronous:
             await self._from_groups([piece for piece in pieces if piece.version > lowest], wanted, lowest)
             wanted.progress.version = lowest
+        wanted.progress.floors.update((piece.block, (piece.newest, piece.edits)) for piece in pieces)
         return lowest
 
     async def _from_groups(self, pieces: Sequence[Piece], wanted: Wanted, exact: int | None) -> None:
         by_group = defaultdict(list)
         for piece in pieces:
             by_group[piece.group].append(piece)
-        await _together(
-            self._router.ask(group, partial(self._from_node, own, wanted, exact)) for group, own in by_group.items()
-        )
+        await _together(self._from_group(own, wanted, exact) for own in by_group.values())
+
+    async def _from_group(self, pieces: Sequence[Piece], wanted: Wanted, exact: int | None) -> None:
+        group, attempt = pieces[0].group, partial(self._from_node, pieces, wanted, exact)
+        if wanted.allow_stale and exact is None:
+            await self._router.ask_or_fall_back(group, attempt, partial(self._from_most_advanced, pieces, wanted))
+        else:
+            await self._router.ask(group, attempt)
+
+    async def _from_most_advanced(self, pieces: Sequence[Piece], wanted: Wanted, applied: Mapping[NodeId, int]) -> None:
+        """Fetch all pieces of one group without a confirmation, from a replica that has reached their floors."""
+        floors = [wanted.progress.floors.get(piece.block, (0, 0)) for piece in pieces]
+        for piece, (_, edits) in zip(pieces, floors, strict=True):
+            piece.edits, piece.confirmed = edits, False
+        message = f"no reachable replica of group {pieces[0].group} is as new as this stream's earlier responses"
+        failure = Refusal(Reason.NOT_READY, message, hint="open another stream", group=pieces[0].group)
+        for node in sorted(applied, key=applied.__getitem__, reverse=True):
+            try:
+                await self._from_node(pieces, wanted, None, node)
+            except Refusal as refusal:
+                if refusal.reason in FINAL:
+                    raise
+                failure = refusal
+            else:
+                if all(piece.version >= version for piece, (version, _) in zip(pieces, floors, strict=True)):
+                    return
+        raise failure
 
     async def _from_node(self, pieces: Sequence[Piece], wanted: Wanted, exact: int | None, node: NodeId) -> None:
         """Fetch all pieces of one group from one replica, at the version `exact` or else at a recent one."""
         group, model, sources = pieces[0].group, wanted.model, wanted.progress.sources
         bounded_ms = wanted.bounded_ms if exact is None and sources.get(group, node) == node else 0
+        unconfirmed = exact is None and not pieces[0].confirmed
         need = PullRequirement(
             group=group,
             model=model.model,
@@ -121,8 +153,9 @@ class Replicas:
             blocks=tuple(piece.block for piece in pieces),
             version=wanted.progress.version if exact is None else exact,
             exact=exact is not None,
-            linearizable=exact is None and not bounded_ms,
+            linearizable=exact is None and not bounded_ms and not unconfirmed,
             bounded_ms=bounded_ms,
+            unconfirmed=unconfirmed,
         )
         if node != self._router.node:
             await self._forward(pieces, need, wanted, node)
@@ -140,7 +173,7 @@ class Replicas:
                 header, payload = frame.header, frame.payload
                 if len(payload) != piece.size_bytes or crc32c(payload) != header.crc:
                     raise Refusal(Reason.CHECKSUM, f"block {piece.block} arrived corrupt from node {node}")
-                _fill(piece, payload, header.version, header.age_ms, header.edits)
+                _fill(piece, payload, header.version, header.age_ms, header.edits, header.step)
 
         await _together(call_in_turn() for _ in pieces[:CALLS_MAX])
 
@@ -154,6 +187,7 @@ class Replicas:
             "version" if need.exact else "min_version": need.version,
             "linearizable": need.linearizable,
             "bounded_ms": need.bounded_ms,
+            "unconfirmed": need.unconfirmed,
         }
         if piece.hashes is None:
             return Method.PULL, pb.PullRequest(blocks=[piece.block], **fields)
@@ -180,17 +214,20 @@ class Replicas:
             except TimeoutError:
                 message = f"node {self._router.node} could not confirm and read group {need.group} in time"
                 raise Refusal(Reason.UNCONFIRMED, message, hint=HINT, group=need.group) from None
-            _fill(piece, rows.values.data, rows.parts[0].version, rows.age_ms, rows.parts[0].edits)
+            (state,) = rows.parts
+            _fill(piece, rows.values.data, state.version, rows.age_ms, state.edits, state.newest)
 
 
 async def _already_reserved(_size_bytes: int) -> None:
     """The service holds the memory of the complete response."""
 
 
-def _fill(piece: Piece, payload: bytes | memoryview, version: int, age_ms: int, edits: int = 0) -> None:
+def _fill(
+    piece: Piece, payload: bytes | memoryview, version: int, age_ms: int, edits: int = 0, newest: int = 0
+) -> None:
     # A second read at an exact version reports no age, so the age of the first read remains.
     piece.payload, piece.version, piece.age_ms = payload, version, age_ms or piece.age_ms
-    piece.edits = edits
+    piece.edits, piece.newest = edits, max(version, newest)
 
 
 async def _together(work: Iterable[Awaitable[None]]) -> None:

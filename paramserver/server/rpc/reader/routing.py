@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, TypeVar
 
 from google.protobuf.message import Message
@@ -18,6 +18,8 @@ from paramserver.wire.methods import Method
 
 AVOID_OWN_S = 2.0
 """After this node's replica has failed to serve a read, the other replicas come first for this long."""
+AVOID_SILENT_S = 5.0
+"""How long reads that accept old data skip a node that has not responded. Each of them would otherwise wait for it."""
 FINAL = FOR_THE_CALLER | {Reason.NOT_FOUND, Reason.GONE}
 """The errors after which no other replica is asked."""
 
@@ -32,6 +34,7 @@ class Router:
         self._groups = groups
         self._unary = unary
         self._failed_s: dict[tuple[GroupId, NodeId], float] = {}
+        self._silent_s: dict[NodeId, float] = {}
 
     async def ask(self, group: GroupId, attempt: Callable[[NodeId], Awaitable[Result]]) -> Result:
         """Call `attempt` with the node of each replica until it succeeds. Raises the last `Refusal` otherwise."""
@@ -57,6 +60,41 @@ class Router:
                 if leader := self._groups.node_at(refusal.leader_address):
                     waiting.append(leader)
         raise failure
+
+    async def ask_or_fall_back(
+        self,
+        group: GroupId,
+        attempt: Callable[[NodeId], Awaitable[Result]],
+        fall_back: Callable[[Mapping[NodeId, int]], Awaitable[Result]],
+    ) -> Result:
+        """Like `ask`, but call `fall_back` if replicas respond that they cannot confirm their state (R7 newest-reads).
+
+        `fall_back` gets the nodes of those replicas, each with the log index that it is known to have applied.
+        """
+        applied: dict[NodeId, int] = {}
+        clock = asyncio.get_running_loop().time
+
+        async def recorded(node: NodeId) -> Result:
+            if clock() < self._silent_s.get(node, -math.inf) + AVOID_SILENT_S:
+                raise Refusal(Reason.NOT_READY, f"node {node} has not responded recently", group=group)
+            try:
+                return await attempt(node)
+            except Refusal as refusal:
+                if refusal.reason in (Reason.UNCONFIRMED, Reason.NOT_LEADER):
+                    applied[node] = refusal.applied
+                elif node != self.node and not refusal.has_detail:
+                    self._silent_s[node] = clock()
+                raise
+
+        try:
+            return await self.ask(group, recorded)
+        except Refusal as refusal:
+            if refusal.reason in FINAL:
+                raise
+            if not applied:
+                self._silent_s.clear()  # No other replica can serve the read, so the next attempt asks all again.
+                raise
+        return await fall_back(applied)
 
     async def call(self, node: NodeId, method: Method, request: Message, timeout_s: float) -> Any:
         """Make a call that has exactly one response at another node. Raises `Refusal`."""

@@ -1,7 +1,7 @@
 """Serves `GetRows`, `GetTensors` and their streams.
 
 A unary call is a stream with one request. The server repeats a failed read at other replicas, and with the model
-that has the name by then. It never falls back to state that is not confirmed.
+that has the name by then. Only with `ALLOW_STALE` does it fall back to state that is not confirmed.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ from paramserver.server.rpc.reader.replicas import Progress, Replicas, Wanted
 from paramserver.server.rpc.unrecorded_owners import UnrecordedOwners
 from paramserver.server.security.readers import check_read
 from paramserver.server.security.tokens import check_model
-from paramserver.v1.reader_pb2 import GetRowsRequest, GetTensorsRequest
+from paramserver.v1.reader_pb2 import ALLOW_STALE, GetRowsRequest, GetTensorsRequest
 from paramserver.wire.methods import Method
 
 SERVICE = "paramserver.v1.Reader"
@@ -60,6 +60,7 @@ class _Opened:
     progress: Progress
     linearizable: ReadLabels
     bounded: ReadLabels
+    unconfirmed: ReadLabels
 
 
 @dataclass(slots=True)
@@ -143,7 +144,10 @@ class ReaderService:
         except Refusal as refusal:
             self._rejected(request, stream, refusal)
             raise
-        self._load.reads.served(_labels(request, stream), clock() - attempts.arrived_s, age_ms)
+        if attempts.confirmed:
+            self._load.reads.served(_labels(request, stream), clock() - attempts.arrived_s, age_ms)
+        else:
+            self._load.reads.served(stream.opened[request.model].unconfirmed, clock() - attempts.arrived_s, None)
 
     def _rejected(self, request: Request, stream: _Stream, refusal: Refusal) -> Refusal:
         """Count the error, and add its hint to its message, because these callers do not decode an error's details."""
@@ -160,6 +164,10 @@ class ReaderService:
             raise Refusal(Reason.WRONG_CLUSTER, message, field="cluster_name", hint="check the servers' addresses")
         if request.bounded_ms > BOUNDED_MS_MAX:
             raise invalid("bounded_ms", f"at most {BOUNDED_MS_MAX} (a day)", request.bounded_ms)
+        if request.consistency and request.consistency != ALLOW_STALE:
+            raise invalid("consistency", "0 or ALLOW_STALE", request.consistency)
+        if request.consistency and request.bounded_ms:
+            raise invalid("bounded_ms", "0, because ALLOW_STALE accepts any age", request.bounded_ms)
 
     # --- Responses
 
@@ -177,25 +185,26 @@ class ReaderService:
             read, version, age_ms = await self._fetch(
                 request, stream, partial(RowsRead, request=request), held, attempts
             )
-            await self._write(stream, read.response(read.fetched_rows(), version, age_ms))
+            await self._write(stream, read.response(read.fetched_rows(), version, age_ms, confirmed=attempts.confirmed))
         return age_ms
 
     async def _tensors(self, request: GetTensorsRequest, stream: _Stream, attempts: Attempts) -> int:
         plan = partial(TensorsRead, request=request, streamed=stream.streamed)
         async with contextlib.AsyncExitStack() as held:
             read, version, age_ms = await self._fetch(request, stream, plan, held, attempts)
+            response = partial(read.response, version=version, age_ms=age_ms, confirmed=attempts.confirmed)
             entries: list[bytes] = []
             size_bytes = 0
             for entry in read.entries():
                 if entries and size_bytes + len(entry) > RESPONSE_BYTES_MAX:
                     if not stream.streamed:
                         raise too_large_for_one_response(size_bytes + len(entry))
-                    await self._write(stream, read.response(entries, version, age_ms, more=True))
+                    await self._write(stream, response(entries, more=True))
                     entries, size_bytes = [], 0
                 entries.append(entry)
                 size_bytes += len(entry)
                 await self._pace.turn()
-            await self._write(stream, read.response(entries, version, age_ms, more=False))
+            await self._write(stream, response(entries, more=False))
         return age_ms
 
     async def _write(self, stream: _Stream, response: bytes) -> None:
@@ -224,7 +233,7 @@ class ReaderService:
                     await held.aclose()
                     await attempts.pause()
                 return fetched
-        raise attempts.exhausted(request.model)
+        raise attempts.exhausted(request.model, allow_stale=request.consistency == ALLOW_STALE)
 
     async def _attempt(
         self,
@@ -234,7 +243,9 @@ class ReaderService:
         held: contextlib.AsyncExitStack,
         attempts: Attempts,
     ) -> tuple[Read, int, int] | None:
-        found = await attempts.result_of(self._names.find(request.model, attempts.named_since_s, attempts.silence_s))
+        allow_stale = request.consistency == ALLOW_STALE
+        finding = self._names.find(request.model, attempts.named_since_s, attempts.silence_s, allow_stale=allow_stale)
+        found = await attempts.result_of(finding)
         if found is None:
             return None
         model = _readable(request.model, found, self._owners)
@@ -244,10 +255,17 @@ class ReaderService:
             return None
         read = plan(model)
         await held.enter_async_context(self._room.room(read.size_bytes))
-        wanted = Wanted(model=model, progress=progress, bounded_ms=request.bounded_ms, timeout_s=attempts.silence_s)
+        wanted = Wanted(
+            model=model,
+            progress=progress,
+            bounded_ms=request.bounded_ms,
+            timeout_s=attempts.silence_s,
+            allow_stale=allow_stale,
+        )
         version = await attempts.result_of(self._replicas.fetch(read.pieces, wanted))
         if version is None:
             return None
+        attempts.confirmed = found.confirmed and all(piece.confirmed for piece in read.pieces)
         return read, version, attempts.age_ms(found.as_of_s, max((piece.age_ms for piece in read.pieces), default=0))
 
 
@@ -287,7 +305,9 @@ def _progress(stream: _Stream, name: str, model: NamedModel) -> Progress:
         if len(stream.opened) >= NAMES_MAX:
             raise too_large("model", f"at most {NAMES_MAX} models on a stream", "one more", "open another stream")
         labels = partial(read_labels, model.spec.name, stream.kind)
-        opened = stream.opened[name] = _Opened(Progress(), labels(linearizable=True), labels(bounded=True))
+        opened = stream.opened[name] = _Opened(
+            Progress(), labels(linearizable=True), labels(bounded=True), labels(unconfirmed=True)
+        )
     if opened.progress.model < model.model:  # The models of one name have ascending IDs.
         opened.progress = Progress(model.model)
     return opened.progress
