@@ -451,10 +451,12 @@ class Catalogue:
         weight: int,
         size_bytes: int,
         wait_ms: int,
+        local_ms: int | None = None,
     ) -> RoundStatus:
         """Report that a member has finished a round's local steps.
 
-        The call is not written to the Raft log, and is safe to repeat.
+        The call is not written to the Raft log, and is safe to repeat. With `local_ms`, the duration of those steps,
+        the member asks the round to wait for live members.
         """
         request = pb.ReadyRequest(
             session=await self._open_session(),
@@ -467,6 +469,7 @@ class Catalogue:
             weight=weight,
             size_bytes=size_bytes,
             wait_ms=wait_ms,
+            local_ms=local_ms,
         )
         answer = await self._of(model, self._call(Method.READY, request))
         return RoundStatus(view_from_proto(answer.view), tuple(answer.missing), answer.closes_in_ms, answer.begin_with)

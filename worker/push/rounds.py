@@ -14,12 +14,13 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
 from paramserver.common.errors import Reason, Refusal
+from paramserver.model.spec import GRACE_MS_MAX
 from paramserver.numerics.codecs import Codec, Values
 from paramserver.numerics.gradient_codecs import payload_bytes
 from paramserver.wire.frames import Hello, PushKind
@@ -39,6 +40,7 @@ from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.round_buffers import NO_BUFFERS, Buffers
 from paramserver.worker.push.stream import GroupPusher
 from paramserver.worker.transport.refusals import LeaseGone
+from paramserver.worker.transport.retry import note_transfer
 from paramserver.worker.types.consistency import ANY, Consistency
 from paramserver.worker.types.tensors import Tensors
 
@@ -72,6 +74,14 @@ class MemberEngine(Engine):
     """The round and rank of the last push. If a `contribute` call ends early, the next call uses them to find out
     whether the push counted.
     """
+    waits_for_live = False
+    """Whether this member asks the rounds to wait for live leases, and not for the grace period (E12 live-members)."""
+    live_waits = 0
+    """The number of responses so far in which a round was waiting for a live member."""
+    _received_s: float | None = None
+    """The time at which the local steps began, or None once they have ended."""
+    _local_s: tuple[float, ...] = ()
+    """The duration of the local steps in the last two rounds."""
 
     # --- joining and leaving
 
@@ -135,6 +145,7 @@ class MemberEngine(Engine):
                 continue  # Training has advanced, and the servers no longer keep that version.
             self.step = self._seen = tensors.version = newest
             tensors.versions = (newest,) * len(got)
+            self._received_s = asyncio.get_running_loop().time()
             return newest
 
     # --- a round
@@ -147,16 +158,20 @@ class MemberEngine(Engine):
         tensors: Tensors,
         patience_s: float = math.inf,
         buffers: Buffers = NO_BUFFERS,
+        frozen: Collection[int] = (),
     ) -> RoundOutcome:
         """Contribute to round `self.step`, and return once this member has the weights of a later round.
 
         A late member waits up to `patience_s` to start a round together with the others, and then continues with the
         newest weights. With weight 0, the member takes part but does not count in the mean (E8 excluded-members).
+        `frozen` has the positions of the trained tensors that the contribution omits.
         """
         self.check()
         step, place, before, least = self.step, self._held().rank, -1, 0
         clock = asyncio.get_running_loop()
         patient_until_s = clock.time() + patience_s
+        if self._received_s is not None:
+            self._local_s, self._received_s = (*self._local_s[-1:], clock.time() - self._received_s), None
         after: asyncio.Task[int] | None = None
         try:
             while True:
@@ -166,6 +181,7 @@ class MemberEngine(Engine):
                     await self.pull_newest(tensors, step)
                     members = await self._members_of_round(step, max(0, before))
                     return RoundOutcome(self.step, self._counted(step, members), members)
+                self._note_wait(standing)
                 view = standing.view
                 if before < 0:
                     # Each roster is recorded as a numbered view, and `_members_of_round` searches the views after
@@ -177,7 +193,8 @@ class MemberEngine(Engine):
                         after.cancel()
                         after = None
                     self._pushed = step, place
-                    if await self._push(step, kind, gradient, tensors, view, weight, buffers):
+                    if await self._push(step, kind, gradient, tensors, view, weight, buffers, frozen):
+                        self._received_s = clock.time()
                         return RoundOutcome(self.step, weight > 0, members_of(view))
                 elif view.weights and view.first_step >= step:
                     # This member is late. It keeps reporting ready, because the round may need it if other members
@@ -202,6 +219,17 @@ class MemberEngine(Engine):
             self._standing = None
             if after is not None:
                 after.cancel()
+
+    def _note_wait(self, standing: RoundStatus) -> None:
+        """Count a wait for a live member as progress. The leader limits that wait, so a default timeout need not."""
+        if self.waits_for_live and standing.closes_in_ms:
+            self.live_waits += 1
+            note_transfer(("live members", self.live_waits))
+
+    @property
+    def _local_ms(self) -> int | None:
+        """The duration of the local steps to report. A single pause does not count, such as a wait in another round."""
+        return min(round(1000 * min(self._local_s, default=0)), GRACE_MS_MAX) if self.waits_for_live else None
 
     def _counted(self, round_: int, members: Mapping[int, int]) -> bool:
         pushed, place = self._pushed
@@ -232,6 +260,7 @@ class MemberEngine(Engine):
             weight=weight,
             size_bytes=self._size_bytes if weight else 0,
             wait_ms=ASK_MS,
+            local_ms=self._local_ms,
         )
 
     @cached_property
@@ -256,6 +285,7 @@ class MemberEngine(Engine):
         view: RankView,
         weight: int,
         buffers: Buffers,
+        frozen: Collection[int],
     ) -> bool:
         """Push under the roster in `view`. Return True if the round has ended, or False if the roster changed."""
         self._held().learn_view(view.number)
@@ -267,7 +297,7 @@ class MemberEngine(Engine):
         self._flight = None
         control = StepControl(self.layout)
         first = self._held().rank == min(members_of(view), default=None)
-        control.submit(buffers.absent(self.layout, first=first), buffers.flat)
+        control.submit({*frozen, *buffers.absent(self.layout, first=first)}, buffers.flat)
         flight = self.begin(step, kind, gradient, tensors, control=control)
         for pusher in self._pushers.values():
             pusher.start()

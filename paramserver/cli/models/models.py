@@ -22,6 +22,7 @@ from paramserver.cli.connecting import connected, connected_as_operator, told
 from paramserver.cli.flags import Flag
 from paramserver.cli.models import runs, streams, table_usage
 from paramserver.cli.text import SENTENCE_MAX, escape, listing, terminal_width
+from paramserver.worker.types.spec import USUAL_GRACE_MS
 
 if TYPE_CHECKING:
     from paramserver.wire.table_usage import TableUsage
@@ -256,6 +257,8 @@ def _described(model: Description, pushes: int | None = None) -> str:
     if spec.mode is Mode.ROUNDS:
         ready = f"{spec.min_workers} worker{'s are' if spec.min_workers > 1 else ' is'} ready"
         waits = [f"rounds: once {ready}, a round waits up to {spec.grace_ms / 1000:g} s for the others"]
+        if spec.grace_ms == USUAL_GRACE_MS:
+            waits = [f"rounds: once {ready}, a round waits for the live workers, or up to 1 s if a worker has grace=1"]
     combined = f"{spec.reduction.name} over {ranks}"
     if spec.mode.asynchronous:
         limit = f" with staleness {spec.staleness}" if spec.mode is Mode.SSP else ""

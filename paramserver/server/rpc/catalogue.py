@@ -389,8 +389,9 @@ class CatalogueService:
     async def _ready(self, request: pb.ReadyRequest, context: Context) -> pb.ReadyResponse:
         caller = _caller(request.session, 0, request.secret)
         member = Member(request.rank, request.lease_epoch, request.weight, request.size_bytes)
+        local_ms = request.local_ms if request.HasField("local_ms") else None
         answered = await self._leader.rounds.ready(
-            caller, request.model, request.generation, request.round, member, request.wait_ms
+            caller, request.model, request.generation, request.round, member, request.wait_ms, local_ms
         )
         return pb.ReadyResponse(
             view=view_to_proto(answered.model.view),

@@ -177,6 +177,10 @@ class Fragment:
                 step=error.step,
             )
 
+    def live_waits(self) -> int:
+        """Return a number that rises while the round waits for a live worker."""
+        return components(self.model).rounds.live_waits
+
     def is_deserted(self) -> bool:
         """Return whether the current round cannot begin because too few workers are left."""
         return components(self.model).rounds.lacks_members()

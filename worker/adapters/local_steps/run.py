@@ -39,7 +39,7 @@ from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.group import WorkerGroup
-from paramserver.worker.types.spec import rounds
+from paramserver.worker.types.spec import USUAL_GRACE_MS, rounds
 from paramserver.worker.types.tensors import Array
 
 PATIENCE_S = 5.0
@@ -295,9 +295,17 @@ class DiLoCoRun:
                     self._be_patient(fragment)
 
     def _be_patient(self, fragment: Fragment, *, realign: bool = True) -> None:
-        """Wait for the exchange. If it takes longer than the grace period plus `PATIENCE_S`, mark it as overdue."""
-        seconds = min(self._settings.grace + PATIENCE_S, EXCHANGE_S_MAX)
-        if (why := self._finish(fragment, seconds, realign=realign)) is None:
+        """Wait for the exchange. If it takes longer than the grace period plus `PATIENCE_S`, mark it as overdue.
+
+        The time in which its round waits for a live worker does not count.
+        """
+        grace, waits = self._settings.grace, fragment.live_waits()
+        seconds = min((USUAL_GRACE_MS / 1000 if grace is None else grace) + PATIENCE_S, EXCHANGE_S_MAX)
+        while (why := self._finish(fragment, seconds, realign=realign)) is not None:
+            before, waits = waits, fragment.live_waits()
+            if waits == before:
+                break
+        if why is None:
             return
         if self._may_count_processes and fragment.count_processes(self._open_again):
             if self._group.leads and not self._counts_processes:

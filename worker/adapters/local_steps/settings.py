@@ -27,7 +27,7 @@ class DiLoCoSettings:
     delay: int
     alpha: float
     min_workers: int
-    grace: float
+    grace: float | None
     weight: int | None
     late: str
     timeout: float | None

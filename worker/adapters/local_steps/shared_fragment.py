@@ -37,6 +37,7 @@ class SharedFragment(Fragment):
         self._connections, self._timeout = connections, settings.timeout
         self._norms = Norms(settings.options.get("clip_norm"), settings.options.get("reject_norm"))
         self._rounds = SharedRounds(connections, model, self._norms)
+        self._rounds.waits_for_live = settings.grace is None
         self._share = self._rounds.share
         super().__init__(replica.parts(self._share, {**parameters, **buffers}), model, parameters, buffers)
         self._values: Array | None = None
@@ -101,6 +102,9 @@ class SharedFragment(Fragment):
                 self._probe.write(found["round"], found["round"], 0, {})
                 self._probe.delay(found["round"])
         return found
+
+    def live_waits(self) -> int:
+        return self._rounds.live_waits()
 
     def is_deserted(self) -> bool:
         return self._rounds.lacks_members()

@@ -53,6 +53,8 @@ class SharedRounds(SharedRank):
         super().__init__(connections, model)
         self._checks, self._name = Checks(self, norms), self.share.layout.spec.name
         self._joined = self._excluded = False
+        self.waits_for_live = False
+        """See `MemberEngine.waits_for_live`."""
         self.weights = self.share.new()
         """This process's share of the weights from the last pull or round. Each pull or round allocates a new array."""
         self._contribution: tuple[PushKind, Any, int, Buffers] = PushKind.EMPTY, None, 0, NO_BUFFERS
@@ -186,6 +188,7 @@ class SharedRounds(SharedRank):
         self._excluded = not weight
 
         async def work(_: Budget) -> list[Any]:
+            self._member.waits_for_live = self.waits_for_live
             done = await self._member.contribute(kind, gradient, weight, target, WAITS_SHARE * timeout, buffers)
             self.engine._flight = None  # Drop the reference to the contribution, so that its memory can be freed.
             return [done.step, done.counted]
@@ -213,6 +216,10 @@ class SharedRounds(SharedRank):
         self._contribution = PushKind.EMPTY, None, 0, NO_BUFFERS
         counted = not self._excluded and any(counted for _, counted in results)
         return {"round": self.step, "counted": counted, "excluded": self._excluded}
+
+    def live_waits(self) -> int:
+        """Return a number that rises while a round waits for a live member. It is the same in all processes."""
+        return sum(self.group.collect(lambda: 0 if self._engine is None else self._member.live_waits))
 
     async def _why(self) -> str:
         return "" if self._work is None or self._work.done() else self.engine.why()

@@ -21,6 +21,7 @@ from paramserver.worker.push.gradients import PreparedGradient
 from paramserver.worker.push.round_buffers import NO_BUFFERS, Buffers, prepare_round
 from paramserver.worker.push.rounds import MemberEngine
 from paramserver.worker.types.consistency import LINEARIZABLE
+from paramserver.worker.types.spec import USUAL_GRACE_MS
 from paramserver.worker.types.tensors import Contributed, Tensors
 
 log = logging.getLogger("paramserver")
@@ -97,6 +98,11 @@ class ModelRounds:
         found = self._handle.admin.describe(self._handle.name)
         return sum(rank.held for rank in found.ranks) < found.spec.min_workers and not self._handle.engine.in_flight
 
+    @property
+    def live_waits(self) -> int:
+        """A number that rises while a round waits for a live member."""
+        return self._member_engine().live_waits
+
     def _open_round(self, expected: int | None) -> int:
         """Return the round that this handle may contribute to now. Raises FailedPrecondition if there is none."""
         member = self._member_engine()
@@ -119,11 +125,14 @@ class ModelRounds:
     ) -> Future[Contributed]:
         member, current = self._member_engine(), self._handle.engine.step
         patience_s = WAITS_SHARE * (self._handle.calls.timeout_s if timeout is None else timeout)
+        member.waits_for_live = not self.has_grace and member.model.spec.grace_ms == USUAL_GRACE_MS
+        tensors = member.layout.spec.tensors
+        frozen = () if taken.part is None else {at for at in taken.part.others if not tensors[at].buffer}
 
         async def work() -> Contributed:
             weights = Tensors(member.layout)
             if taken.kind is not PushKind.SKIP:
-                done = await member.contribute(taken.kind, taken.gradient, weight, weights, patience_s, buffers)
+                done = await member.contribute(taken.kind, taken.gradient, weight, weights, patience_s, buffers, frozen)
                 return Contributed(weights, done.step, done.counted, done.members)
             log.warning(
                 "%s: this worker is excluded from round %d: its values are not finite", self._handle.name, current

@@ -86,7 +86,14 @@ class RoundCoordinator:
         self._changed.set()
 
     async def ready(
-        self, caller: SessionProof, model: ModelId, generation: int, round_: int, member: Member, wait_ms: int
+        self,
+        caller: SessionProof,
+        model: ModelId,
+        generation: int,
+        round_: int,
+        member: Member,
+        wait_ms: int,
+        local_ms: int | None = None,
     ) -> ReadyResult:
         reconciler = self._leader.require_leadership().reconciler
         found = self._leader.describe(model=model)
@@ -102,7 +109,7 @@ class RoundCoordinator:
                 hint="upgrade all servers",
             )
         self._leader.renew(caller, model, member.rank, member.lease_epoch, 0)
-        self._readiness.ready(found, round_, member, self._leader.now_ms())
+        self._readiness.ready(found, round_, member, self._leader.now_ms(), local_ms)
         if self._task is None:
             self._task = asyncio.create_task(self._make_rosters(), name="rosters of group 0")
         self._changed.set()

@@ -9,6 +9,9 @@ Once `min_workers` members are ready, a *grace period* begins. The roster is due
 all expected members are ready. For example, take four members, `min_workers=2` and a grace period of 5 s. The roster is
 made when the fourth member is ready, or at the latest 5 s after the second member was ready.
 
+Members without an explicit grace period ask the round to wait for every live lease instead (E12 live-members). They
+report how long their local steps take, and the wait is limited to the longest of these times plus `LIVE_WAIT_MS`.
+
 A member reports ready only after it has seen the previous round finish. When round n gets its roster, every block of
 the model has therefore completed round n - 1 (E3 ready-has-seen).
 """
@@ -25,6 +28,8 @@ from paramserver.server.catalogue.state import Member, ModelId, ModelRecord
 SILENT_MS_MIN = 500
 """A member on a roster counts as lost once it has been silent for this long, or for the grace period if that is longer.
 """
+LIVE_WAIT_MS = 20_000
+"""How long a round waits for a live member beyond the duration of the slowest member's local steps."""
 STANDS_BY_MS = 1000
 """A member is late if the latest roster was made without it. While a late member waits for the next weights, it reports
 at least this often.
@@ -38,6 +43,8 @@ class ReadyNotice:
     round: int
     member: Member
     heard_ms: int
+    local_ms: int | None = None
+    """The duration of the member's local steps, or None if the member waits only for the grace period."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,11 +86,11 @@ class RoundReadiness:
         self._over: dict[ModelId, int] = {}
         """The last round that is known to have ended."""
 
-    def ready(self, model: ModelRecord, round_: int, member: Member, now_ms: int) -> None:
+    def ready(self, model: ModelRecord, round_: int, member: Member, now_ms: int, local_ms: int | None = None) -> None:
         # If no member has been waiting for the round to finish, restart the timer that detects silent members.
         if not self._waiting(model, now_ms):
             self._view[model.model] = model.view.number, now_ms
-        self._offers.setdefault(model.model, {})[member.rank] = ReadyNotice(round_, member, now_ms)
+        self._offers.setdefault(model.model, {})[member.rank] = ReadyNotice(round_, member, now_ms, local_ms)
         self._check_members(model, now_ms)
 
     def over(self, model: ModelId, round_: int) -> None:
@@ -132,8 +139,19 @@ class RoundReadiness:
         missing = tuple(rank for rank in held if rank not in ready and not self._silent(model, rank))
         if model.model not in self._enough:
             return RosterProgress(missing, None)
-        left_ms = self._enough[model.model][1] + model.spec.grace_ms - now_ms
+        left_ms = self._enough[model.model][1] + self._limit_ms(model) - now_ms
         return RosterProgress(missing, max(0, left_ms) if missing else 0)
+
+    def _waits_for_live(self, model: ModelRecord) -> bool:
+        """Return whether all members that have reported ask to wait for live leases."""
+        offers = self._offers.get(model.model, {})
+        return bool(offers) and all(offer.local_ms is not None for offer in offers.values())
+
+    def _limit_ms(self, model: ModelRecord) -> int:
+        """Return how long the next roster waits for missing members once `min_workers` are ready."""
+        if not self._waits_for_live(model):
+            return model.spec.grace_ms
+        return LIVE_WAIT_MS + max(offer.local_ms or 0 for offer in self._offers[model.model].values())
 
     def _silent(self, model: ModelRecord, rank: int) -> bool:
         """Return whether the member missed the latest round and has not reported since.
@@ -150,7 +168,8 @@ class RoundReadiness:
 
         A member is late if the latest roster was made without it. Normally it should train from the version that the
         latest round produces. However, if that round began more than the grace period ago, a member that used this
-        version would be late again. The member is then told to wait for the version after it.
+        version would be late again. The member is then told to wait for the version after it. That is never needed
+        if the next round waits for live members.
 
         A return value of 0 tells the member to start from any newer version. This happens if the other members cannot
         continue without the late member. It also happens if the latest round is taking longer than the previous round
@@ -164,7 +183,7 @@ class RoundReadiness:
         waiting = self._waiting(model, now_ms).keys() & on.keys()
         if waiting and len(waiting) < model.spec.min_workers and now_ms - begun.at_ms >= _silent_ms(model):
             return 0  # The round has lost too many members.
-        if now_ms - begun.at_ms <= grace_ms:
+        if now_ms - begun.at_ms <= grace_ms or self._waits_for_live(model):
             return begun.round + 1
         offers = self._offers[model.model]
         at_work = [
@@ -219,12 +238,29 @@ class RoundReadiness:
         staying = {rank: offer.member for rank, offer in waiting.items() if on.get(rank) == offer.member.lease_epoch}
         if len(staying) == len(on) and not stands_still(model):
             return None
+        if not stands_still(model) and self._awaits_silent(model, on.items() - _epochs(staying).items(), now_ms):
+            return None
         # If too few members of the old roster remain, include the members that were late for this round.
         if len(staying) < model.spec.min_workers:
             staying = {rank: offer.member for rank, offer in waiting.items()}
         if len(staying) < model.spec.min_workers:
             return None
         return _roster(model, model.rounds[-1].round, staying)
+
+    def _awaits_silent(self, model: ModelRecord, silent: Collection[tuple[int, int]], now_ms: int) -> bool:
+        """Return whether the roster keeps its silent members for now. Each is given as its rank and lease epoch."""
+        if not self._waits_for_live(model):
+            return False
+        offers, since_ms = self._offers[model.model], self._view[model.model][1]
+        return any(
+            now_ms - (offers[rank].heard_ms if rank in offers else since_ms) < LIVE_WAIT_MS
+            for rank, epoch in silent
+            if model.leases[rank].held and model.leases[rank].epoch == epoch
+        )
+
+
+def _epochs(members: Mapping[int, Member]) -> dict[int, int]:
+    return {rank: member.lease_epoch for rank, member in members.items()}
 
 
 def _silent_ms(model: ModelRecord) -> int:

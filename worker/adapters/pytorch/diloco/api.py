@@ -73,7 +73,7 @@ class DiLoCo:
         delay: int = 0,
         alpha: float = 0.0,
         min_workers: int = 1,
-        grace: float = 1.0,
+        grace: float | None = None,
         weight: int | None = None,
         late: str = "drop",
         timeout: float | None = None,
@@ -99,7 +99,8 @@ class DiLoCo:
             delay: The number of local steps that the worker makes while a fragment is being exchanged.
             alpha: The fraction of the local weights that is kept after an exchange, from 0 to 1.
             min_workers: The number of workers that a round waits for. A process group counts once.
-            grace: The seconds that a round waits for the remaining workers once `min_workers` are ready.
+            grace: The seconds that a round waits for the remaining workers once `min_workers` are ready. By default,
+                it waits for every worker that is alive, as described for [`paramserver.rounds`][].
             weight: This worker's weight in the mean. The default is its number of local steps.
             late: What happens to local steps that miss their round: "drop" discards them, and "carry" adds them to the
                 next round. A warning is logged in both cases.
