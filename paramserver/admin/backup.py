@@ -562,7 +562,7 @@ def _compared(client: Client, admin: Admin, checkpoint: Checkpoint) -> _Compared
     described, layout, found = client.describe(checkpoint.spec.name), Layout(checkpoint.spec), _Compared()
     model, parts = described.model, part_digests(checkpoint, described.spec, described.parts)
     answers = admin.statuses(list(client.nodes.values()), model)
-    unfinished = checkpoint.unfinished
+    unfinished, scalars = checkpoint.unfinished, checkpoint.scalar_rows()
     updated = blocks_in(unfinished.blocks if unfinished is not None else ())
     for (_, block), replicas in status.block_states(answers, model).items():
         version, weights = checkpoint.step, checkpoint.weights
@@ -573,10 +573,9 @@ def _compared(client: Client, admin: Admin, checkpoint: Checkpoint) -> _Compared
         else:
             slots = () if layout.holds_buffers(block) else checkpoint.slots
             arrays = [array[layout.block_slice(block)].data.cast("B") for array in (weights, *slots)]
-            scalars = checkpoint.scalars[block, : len(first_scalars(layout, block))]  # The file pads shorter rows.
             if checkpoint.spec.mode.asynchronous:
-                version = sum(clocks.in_scalars(checkpoint.spec, tuple(scalars)))
-            right = block_digest(version, arrays, scalars.tolist()).hex()
+                version = sum(clocks.in_scalars(checkpoint.spec, scalars[block]))
+            right = block_digest(version, arrays, scalars[block]).hex()
         for node, state in replicas.items():
             if state.version != version:
                 found.trained |= state.version > version

@@ -24,7 +24,6 @@ from paramserver.admin.backup_folder import (
 )
 from paramserver.common.listing import listed
 from paramserver.model import clocks, grouped_update
-from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, NonFinite
 from paramserver.numerics.tables.keys import buckets_of
 from paramserver.server.catalogue.models.table import load_problems
@@ -100,13 +99,12 @@ def read_model(folder: Path, model: StoredModel, progress: Read = lambda _: None
 
 def _problems(model: StoredModel, checkpoint: Checkpoint) -> Iterator[str]:
     """Yield the reasons for which every cluster rejects a checkpoint that can be read."""
-    spec, layout = checkpoint.spec, Layout(checkpoint.spec)
+    spec = checkpoint.spec
     if spec.name != model.name or spec.mode is Mode.PUBLISHED:
         yield f"it does not contain the trained model {model.name!r}"
     if problem := load_problems(CheckpointOrigin(checkpoint.step, checkpoint.rates)):
         yield problem
-    for block, padded in enumerate(checkpoint.scalars.tolist()):
-        scalars = tuple(padded[: len(grouped_update.first_scalars(layout, block))])
+    for block, scalars in enumerate(checkpoint.scalar_rows()):
         has_valid_counts = not spec.param_groups or not scalars or grouped_update.are_valid(scalars)
         if not has_valid_counts or not clocks.are_valid(clocks.split(spec, scalars)[1]):
             yield f"block {block} has invalid counts of updates"

@@ -23,7 +23,7 @@ from paramserver.server.shard.machine.rank_values import RECORDS_KEPT
 from paramserver.server.shard.machine.tables.shard import TableShard
 from paramserver.wire.block_runs import runs_of
 from paramserver.wire.records import RUN_KEY
-from paramserver.worker.checkpoint.contents import Checkpoint, PartialStep, initial_scalars
+from paramserver.worker.checkpoint.contents import Checkpoint, PartialStep, initial_rows, padded, per_tensor_in
 from paramserver.worker.checkpoint.save import needed_rates
 from paramserver.worker.checkpoint.tables import spooled
 
@@ -93,9 +93,9 @@ class RescuedModel:
             spec = grown(spec, max(limits))  # Only some groups had raised `max_rows`.
             for part in self._parts:
                 part.revise_tables(max(limits))
-        slots, scalars = tuple(np.zeros(layout.elements, FLOAT) for _ in spec.optimizer.slots), initial_scalars(layout)
+        slots, scalars = tuple(np.zeros(layout.elements, FLOAT) for _ in spec.optimizer.slots), initial_rows(layout)
         for number, (_, private) in self._blocks.items():
-            scalars[number, : len(private.scalars)] = private.scalars
+            scalars[number] = private.scalars
             for flat, values in zip(slots, private.slots, strict=False):
                 flat[layout.block_slice(number)] = values
         ahead = runs_of(number for number, (block, _) in sorted(self._blocks.items()) if block.version > step)
@@ -109,7 +109,8 @@ class RescuedModel:
             step=step,
             weights=self.weights(step if exact else -1),
             slots=slots,
-            scalars=scalars,
+            scalars=padded(scalars),
+            per_tensor=per_tensor_in(layout, scalars),
             rates=needed_rates(tuple((one.step, one.learning_rate) for one in rates), step),
             origin="the data directories of stopped servers",
             records=tuple(filter(None, records)),

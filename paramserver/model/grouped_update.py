@@ -1,14 +1,19 @@
-"""Updates one block (fixed-size slice) of a model that has parameter groups, tensor by tensor, as PyTorch does.
+"""Updates one block (fixed-size slice) of a model, tensor by tensor, as PyTorch does.
 
 Each tensor uses the hyperparameters of its group and has its own update count. A tensor stays unchanged if no rank had
-a gradient for it. A buffer (a tensor that is not trained) is overwritten with the pushed values.
+a gradient for it (S29 omitted-tensors). A buffer (a tensor that is not trained) is overwritten with the pushed values.
 
-Each block stores a tuple of float64 numbers, its *scalars*. Here the first scalar is the gradient norm of the last
-step. The remaining scalars are the update counts of the block's tensors.
+Each block stores a tuple of float64 numbers, its *scalars*. With parameter groups, the first scalar is the gradient
+norm of the last step, and the remaining scalars are the update counts of the block's tensors.
+
+Without groups, they are the optimizer's own scalars, such as Adam's bias corrections. The tensors of a cohort
+(`ModelSpec.cohorts`) share them as long as they have had equally many updates. Otherwise each tensor of the block has
+its own. The length of the tuple shows which form it has.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import groupby
 
@@ -17,10 +22,11 @@ import numpy as np
 from paramserver.model import clocks
 from paramserver.model.layout import Layout
 from paramserver.model.plan import StepPlan
-from paramserver.model.spec import STEP_MAX
+from paramserver.model.spec import STEP_MAX, ModelSpec
 from paramserver.numerics.codecs import Encoded, Values, floats
 from paramserver.numerics.norms import NO_NORM, clip_divisor, is_norm
 from paramserver.numerics.optimizers.interface import Update
+from paramserver.numerics.optimizers.sgd import Sgd
 
 
 def first_scalars(layout: Layout, block: int) -> tuple[float, ...]:
@@ -45,7 +51,7 @@ def update_block(
         norm: The norm of the entire model's mean gradient, which is used for clipping if the plan sets `max_grad_norm`.
             It is negative if no norm is available.
     """
-    bounds, positions = layout.block_slice(block), layout.tensors_in(block)
+    positions = layout.tensors_in(block)
     counts = list(update.scalars[1:])
     divisor = update.count
     if plan.max_grad_norm is not None and norm >= 0:
@@ -57,8 +63,7 @@ def update_block(
     # Adjacent tensors with the same parameter group and update count are updated in one call.
     for alike, run in groupby(range(len(positions)), treatment):
         indexes = list(run)
-        start = max(layout.tensor_slice(positions[indexes[0]]).start - bounds.start, 0)
-        part = slice(start, layout.tensor_slice(positions[indexes[-1]]).stop - bounds.start)
+        part = _span(layout, block, indexes)
         if alike is None:
             _keep(update, part)
         elif layout.holds_buffers(block):
@@ -71,17 +76,72 @@ def update_block(
     return norm, *counts
 
 
-def update_ungrouped(layout: Layout, block: int, update: Update) -> tuple[float, ...]:
-    """Like `update_block`, for a model without parameter groups. Each cohort of tensors uses its own scalars."""
-    optimizer, size = layout.spec.optimizer, len(layout.spec.optimizer.scalars)
-    if len(update.scalars) == size:
+def update_ungrouped(layout: Layout, block: int, update: Update, absent: int = 0) -> tuple[float, ...]:
+    """Like `update_block`, for a model without parameter groups."""
+    optimizer = layout.spec.optimizer
+    if not absent and len(update.scalars) == len(optimizer.scalars):
         return optimizer.update(update)
-    first, cohorts, scalars = layout.block_slice(block).start, layout.cohorts_in(block), list(update.scalars)
-    for cohort, run in groupby(layout.tensors_in(block), layout.cohort):
-        places, own = [*map(layout.tensor_slice, run)], slice(at := size * cohorts.index(cohort), at + size)
-        part = _part(update, slice(max(places[0].start - first, 0), places[-1].stop - first), update.count)
-        scalars[own] = optimizer.update(replace(part, scalars=update.scalars[own]))
-    return tuple(scalars)
+    before = scalars_by_tensor(layout, block, update.scalars)
+    after = list(before)
+
+    def treatment(index: int) -> tuple[float, ...] | None:
+        return None if absent >> index & 1 else before[index]
+
+    for scalars, run in groupby(range(len(before)), treatment):
+        indexes = list(run)
+        part = _span(layout, block, indexes)
+        if scalars is None:
+            _keep(update, part)
+        else:
+            updated = optimizer.update(replace(_part(update, part, update.count), scalars=scalars))
+            for index in indexes:
+                after[index] = updated
+    return joined_scalars(layout, block, after)
+
+
+def scalars_by_tensor(layout: Layout, block: int, scalars: tuple[float, ...]) -> list[tuple[float, ...]]:
+    """Return the optimizer's scalars for each tensor of a block without parameter groups. Pass no clocks."""
+    size, cohorts, positions = len(layout.spec.optimizer.scalars), layout.cohorts_in(block), layout.tensors_in(block)
+    places: Sequence[int] = range(len(positions))
+    if len(scalars) == size * len(cohorts):
+        places = [cohorts.index(layout.cohort(at)) for at in positions]
+    return [scalars[size * place : size * (place + 1)] for place in places]
+
+
+def joined_scalars(layout: Layout, block: int, by_tensor: Sequence[tuple[float, ...]]) -> tuple[float, ...]:
+    """Undo `scalars_by_tensor`. The result has one entry per cohort if that loses nothing, and else one per tensor."""
+    pairs = sorted(set(zip(map(layout.cohort, layout.tensors_in(block)), by_tensor, strict=True)))
+    entries = [scalars for _, scalars in pairs] if len(pairs) == len(layout.cohorts_in(block)) else by_tensor
+    return tuple(number for scalars in entries for number in scalars)
+
+
+def per_tensor_count(layout: Layout, block: int) -> int:
+    """Return the number of a block's scalars, including its clocks, if each of its tensors has its own."""
+    if layout.spec.param_groups or block >= layout.blocks:
+        return len(first_scalars(layout, block))
+    return len(layout.spec.optimizer.scalars) * len(layout.tensors_in(block)) + clocks.count(layout.spec)
+
+
+def is_per_tensor(layout: Layout, block: int, count: int) -> bool:
+    """Return whether a block with `count` scalars has left the form that it had before its first update."""
+    return count != len(first_scalars(layout, block)) and count == per_tensor_count(layout, block)
+
+
+def ignores_zeros(spec: ModelSpec) -> bool:
+    """Return whether a zero gradient has the same effect as none, so that an update needs no mask of absent tensors."""
+    return not spec.param_groups and isinstance(spec.optimizer, Sgd) and not spec.optimizer.weight_decay
+
+
+def absent_spans(layout: Layout, block: int, absent: int) -> list[slice]:
+    """Return the slices of a block that belong to the tensors in the bit mask `absent`."""
+    return [_span(layout, block, [index]) for index in range(absent.bit_length()) if absent >> index & 1]
+
+
+def _span(layout: Layout, block: int, indexes: Sequence[int]) -> slice:
+    """Return the slice of a block that a run of its tensors covers. It may extend past the block's end."""
+    first, positions = layout.block_slice(block).start, layout.tensors_in(block)
+    start, stop = layout.tensor_slice(positions[indexes[0]]).start, layout.tensor_slice(positions[indexes[-1]]).stop
+    return slice(max(start - first, 0), stop - first)
 
 
 def _keep(update: Update, part: slice) -> None:

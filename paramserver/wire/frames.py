@@ -43,9 +43,9 @@ NEXT_WEIGHTS_PART = 255
 Some blocks in such a checkpoint had already applied the step. For each of those blocks, this part holds the weights
 after the step. It is sent after the block's other parts.
 """
-SCALARS_MAX = 1 + BLOCK_TENSORS_MAX + RANKS_MAX
+SCALARS_MAX = 2 * BLOCK_TENSORS_MAX + RANKS_MAX
 """The most scalars that a block stores alongside its arrays. With parameter groups, it stores a norm and a count per
-tensor. In asynchronous training, it also stores a clock per rank.
+tensor, and without them up to two scalars per tensor. In asynchronous training, it also stores a clock per rank.
 """
 BUNDLE_BLOCKS_MAX = 16
 BUNDLE_BYTES_MAX = 3 << 20
@@ -159,6 +159,8 @@ class PushFrame:
     """The optimizer's hyperparameters for this step, in encoded form."""
     absent: int = 0
     """Bit n is set if the rank has no value for the block's n-th tensor."""
+    partial: bool = False
+    """Whether this GRADIENT is sent with the kind PARTIAL, so that a server rejects it if it would ignore `absent`."""
     hold: bool = False
     norm: float = NO_NORM
     """In a RELEASE frame, the norm of the entire mean gradient. The rank computed the norm from the sums that it
@@ -251,7 +253,7 @@ def push_header(frame: PushFrame) -> bytes:
     header = pb.PushHeader(
         block=frame.block,
         step=frame.step,
-        kind=int(frame.kind),  # type: ignore[arg-type]
+        kind=pb.PARTIAL if frame.partial else int(frame.kind),  # type: ignore[arg-type]
         codec=int(frame.codec),  # type: ignore[arg-type]
         crc=frame.crc,
         base_version=frame.base_version,
@@ -289,10 +291,12 @@ def _push(header: Any, payload: memoryview) -> PushFrame:
         raise invalid("scalars", f"at most {SCALARS_MAX} finite numbers", list(header.scalars[: SCALARS_MAX + 1]))
     if len(header.plan) + len(header.absent) > HEADER_BYTES_MAX:
         raise invalid("plan", f"at most {HEADER_BYTES_MAX} bytes", f"{len(header.plan) + len(header.absent)} bytes")
+    partial = header.kind == pb.PARTIAL
     return PushFrame(
         block=header.block,
         step=_bounded("step", header.step),
-        kind=enum_value(PushKind, "kind", header.kind),
+        kind=PushKind.GRADIENT if partial else enum_value(PushKind, "kind", header.kind),
+        partial=partial,
         codec=codec,
         crc=header.crc,
         want_weights=header.want_weights,

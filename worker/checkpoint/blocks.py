@@ -24,7 +24,6 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 import numpy as np
-import numpy.typing as npt
 
 from paramserver.model import clocks
 from paramserver.model.layout import Layout
@@ -34,7 +33,7 @@ from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.wire.block_runs import runs_of
 from paramserver.wire.records import Record
-from paramserver.worker.checkpoint.contents import PartialStep, initial_scalars
+from paramserver.worker.checkpoint.contents import PartialStep, initial_rows
 from paramserver.worker.checkpoint.file_flat import AnyFlat, FlatSpool, is_large
 from paramserver.worker.checkpoint.tables import SavedTable, spooled
 from paramserver.worker.cluster.rank_values import RankValueCalls
@@ -62,7 +61,7 @@ class Blocks:
     step: int
     weights: AnyFlat
     slots: tuple[AnyFlat, ...]
-    scalars: npt.NDArray[np.float64]
+    scalars: list[tuple[float, ...]]
     records: tuple[Record, ...]
     unfinished: PartialStep | None
     tables: tuple[SavedTable, ...]
@@ -126,17 +125,17 @@ class BlockReader:
         tables = [await self._read_table(one, partial(pages, at), arrived) for at, one in enumerate(layout.spec.tables)]
         updated = [block for block in updated if block < layout.blocks]
         weights, *slots = (self._new_flat() for _ in range(1 + self._slots))
-        scalars = initial_scalars(layout)
+        scalars = initial_rows(layout)
         ticks: dict[int, clocks.Clocks] = {}
 
         async def pinned(version: int, blocks: Collection[int], into: AnyFlat) -> None:
             for part, array in enumerate((into, *slots)):
-                want = PullTarget(version=version, part=part, pinned=True, numbers=min(1, scalars.shape[1]))
+                want = PullTarget(version=version, part=part, pinned=True, numbers=int(any(scalars)))
                 if self._pin:
                     want = replace(want, version=None, pin=self._pin)
                 wanted = [block for block in blocks if not part or block < layout.trained_blocks]
                 for block, one in (await self._pull(puller, want, array, wanted)).items():
-                    scalars[block, : len(one.scalars)] = one.scalars
+                    scalars[block] = one.scalars
                     ticks[block] = clocks.in_scalars(layout.spec, one.scalars)
 
         await pinned(step, set(range(layout.blocks)).difference(updated), weights)

@@ -19,7 +19,7 @@ import numpy as np
 
 from paramserver.model import clocks
 from paramserver.model.companions import EPOCHS
-from paramserver.model.grouped_update import first_scalars
+from paramserver.model.grouped_update import first_scalars, joined_scalars, scalars_by_tensor
 from paramserver.model.layout import Layout
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.tables.keys import member_numbers
@@ -28,7 +28,7 @@ from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, float32
 from paramserver.worker.checkpoint import resize
 from paramserver.worker.checkpoint.change import Plan, warn_not_reset
-from paramserver.worker.checkpoint.contents import Checkpoint, check_new_weights, initial_scalars
+from paramserver.worker.checkpoint.contents import Checkpoint, check_new_weights, padded, per_tensor_in
 from paramserver.worker.checkpoint.load import Loader
 from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.checkpoint.shared_state import has_shared_state, read_with_shared_state
@@ -59,7 +59,7 @@ def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
     if saved.unfinished is not None and not (resized and same_blocks and not plan.entry.reset):
         cause = f"model {saved.spec.name!r} was stopped in the middle of a step"
         raise FailedPrecondition(cause, "run the previous script for one more step, and then change the model")
-    old, rows = Layout(saved.spec), resize.scalar_rows(saved)
+    old, rows = Layout(saved.spec), saved.scalar_rows()
     _check_batches_are_complete(saved)
     saved = replace(saved, records=tuple(one for one in saved.records if one.key != APPLIED_KEY))
     # A worker may have died during an asynchronous push. That push counts as complete, so no value gets it twice.
@@ -81,6 +81,7 @@ def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
             flats[0][new.tensor_slice(at)] = array.reshape(-1)
         else:
             raise InvalidArgument(f"initial: expected values of shape {one.shape} for tensor {one.name!r}")
+    scalars = rows if saved.unfinished else _scalars(plan, old, rows, new, ticks)
     return replace(
         saved,
         spec=spec,
@@ -88,7 +89,8 @@ def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
         rates=_rescaled_rates(saved, spec),
         weights=flats[0],
         slots=tuple(flats[1:]),
-        scalars=saved.scalars if saved.unfinished else _scalars(plan, old, rows, new, ticks),
+        scalars=padded(scalars),
+        per_tensor=per_tensor_in(new, scalars),
         records=resize.synchronous_records(saved, spec.ranks) if resized else saved.records,
         tables=tables,
         part_clocks=(ticks,) if ticks and tables else (),
@@ -125,29 +127,35 @@ def _check_batches_are_complete(saved: Checkpoint) -> None:
         raise FailedPrecondition(cause, "run the previous script until that rank has pushed once, and try again")
 
 
-def _scalars(plan: Plan, old: Layout, rows: Sequence[tuple[float, ...]], new: Layout, ticks: clocks.Clocks) -> Any:
+def _scalars(
+    plan: Plan, old: Layout, rows: Sequence[tuple[float, ...]], new: Layout, ticks: clocks.Clocks
+) -> list[tuple[float, ...]]:
     """Return the scalars of the new blocks. A tensor that is not kept starts with those of a new model."""
-    grouped, scalars, kept = bool(new.spec.param_groups), initial_scalars(new), dict[str, tuple[float, ...]]()
+    kept: dict[str, tuple[float, ...]] = {}
     for block, row in enumerate(rows):
-        for at, place in _scalar_places(old, block):
-            if old.spec.tensors[at].name in plan.kept:
-                kept[old.spec.tensors[at].name] = row[place]
+        kept |= {name: own for name, own in _by_name(old, block, row).items() if name in plan.kept}
+    made = []
     for block in range(new.blocks):
-        if grouped and rows:
-            scalars[block, 0] = rows[0][0]
-        for at, place in _scalar_places(new, block):
-            scalars[block, place] = kept.get(new.spec.tensors[at].name, scalars[block, place])
-        end = len(first_scalars(new, block))
-        scalars[block, end - len(ticks) : end] = ticks
-    return scalars
+        first = first_scalars(new, block)
+        by_tensor = [kept.get(name, own) for name, own in _by_name(new, block, first).items()]
+        if new.spec.param_groups:
+            norm = rows[0][0] if rows else first[0]
+            scalars = (norm, *(count for (count,) in by_tensor))
+        else:
+            scalars = joined_scalars(new, block, by_tensor)
+        made.append(clocks.ending((*scalars, *clocks.split(new.spec, first)[1]), ticks))
+    return made
 
 
-def _scalar_places(layout: Layout, block: int) -> Iterator[tuple[int, slice]]:
-    """Yield the index of each tensor in a block, and the place of its optimizer state among the block's scalars."""
-    size, cohorts = len(layout.spec.optimizer.scalars), layout.cohorts_in(block)
-    for index, at in enumerate(layout.tensors_in(block)):
-        first = size * cohorts.index(layout.cohort(at))
-        yield at, slice(1 + index, 2 + index) if layout.spec.param_groups else slice(first, first + size)
+def _by_name(layout: Layout, block: int, row: tuple[float, ...]) -> dict[str, tuple[float, ...]]:
+    """Return the optimizer's scalars for each tensor of a block, in the block's order."""
+    scalars, names = (
+        clocks.split(layout.spec, row)[0],
+        (layout.spec.tensors[at].name for at in layout.tensors_in(block)),
+    )
+    if layout.spec.param_groups:
+        return {name: (count,) for name, count in zip(names, scalars[1:], strict=True)}
+    return dict(zip(names, scalars_by_tensor(layout, block, scalars), strict=True))
 
 
 def _table(plan: Plan, spec: TableSpec, saved: Checkpoint) -> SavedTable:

@@ -16,6 +16,7 @@ A file uses a newer format version only if it needs that version's feature:
 - Version 6 adds embedding tables, whose arrays are not read into memory (`tables.py`).
 - Version 7 adds the members of tables.
 - Version 8 has a history of changes that a reader must not ignore.
+- Version 9 lists the blocks whose row has the optimizer's scalars once per tensor, because pushes omitted some tensors.
 
 `unpacked` is the inverse of `packed`. It checks everything against the spec and the digests before it returns, and
 raises only CheckpointError. File formats are handled in `files.py`.
@@ -24,7 +25,7 @@ raises only CheckpointError. File formats are handled in `files.py`.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
@@ -36,7 +37,7 @@ from paramserver.common.listing import listed
 from paramserver.model import history
 from paramserver.model.clocks import Clocks
 from paramserver.model.fragments import names_of
-from paramserver.model.grouped_update import first_scalars
+from paramserver.model.grouped_update import first_scalars, is_per_tensor, per_tensor_count
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, ModelSpec, NonFinite, Reduction, TensorSpec, rate_problems
 from paramserver.numerics.optimizers import KINDS, OptimizerSpec
@@ -51,7 +52,7 @@ from paramserver.worker.errors import CheckpointError
 from paramserver.worker.errors import NonFinite as NonFiniteError
 
 KIND = "paramserver checkpoint"
-VERSION = 8
+VERSION = 9
 OPTIMIZER, SCALARS, STATE, UNFINISHED = "optimizer/", "optimizer/scalars", "state/", "unfinished/"
 STEP_MAX = 2**62
 TEXT_BYTES_MAX = 64 << 20
@@ -97,6 +98,13 @@ class Checkpoint:
     tables: tuple[SavedTable, ...] = ()
     part_clocks: tuple[Clocks, ...] = ()
     """For each partition of the tables, the number of pushes from each rank. Only an asynchronous model has them."""
+    per_tensor: Runs = ()
+    """The blocks whose row of `scalars` has an entry per tensor, although the model has no parameter groups."""
+
+    def scalar_rows(self) -> list[tuple[float, ...]]:
+        """Return the scalars of each block, without the padding."""
+        counts = _scalar_counts(Layout(self.spec), self.per_tensor)
+        return [tuple(self.scalars[block, :count].tolist()) for block, count in enumerate(counts)]
 
     @property
     def nbytes(self) -> int:
@@ -105,11 +113,32 @@ class Checkpoint:
 
 def initial_scalars(layout: Layout) -> npt.NDArray[np.float64]:
     """Return the scalars of all blocks before the first update, with one zero-padded row per block."""
-    rows = [first_scalars(layout, block) for block in range(layout.blocks)]
-    scalars = np.zeros((layout.blocks, max(map(len, rows), default=0)), np.float64)
+    return padded(initial_rows(layout))
+
+
+def initial_rows(layout: Layout) -> list[tuple[float, ...]]:
+    return [first_scalars(layout, block) for block in range(layout.blocks)]
+
+
+def padded(rows: Sequence[tuple[float, ...]]) -> npt.NDArray[np.float64]:
+    """Return the value of `Checkpoint.scalars` for the scalars of all blocks."""
+    scalars = np.zeros((len(rows), max(map(len, rows), default=0)), np.float64)
     for block, row in enumerate(rows):
         scalars[block, : len(row)] = row
     return scalars
+
+
+def per_tensor_in(layout: Layout, rows: Sequence[tuple[float, ...]]) -> Runs:
+    """Return the value of `Checkpoint.per_tensor` for the scalars of all blocks."""
+    return runs_of(block for block, row in enumerate(rows) if is_per_tensor(layout, block, len(row)))
+
+
+def _scalar_counts(layout: Layout, per_tensor: Runs) -> list[int]:
+    longer = blocks_in(per_tensor)
+    return [
+        per_tensor_count(layout, block) if block in longer else len(first_scalars(layout, block))
+        for block in range(layout.blocks)
+    ]
 
 
 def weights_of(checkpoint: Checkpoint) -> Arrays:
@@ -156,6 +185,8 @@ def packed(checkpoint: Checkpoint) -> tuple[Arrays, str]:
         text |= {"version": version, "table_updates": [table.updates for table in checkpoint.tables]}
     if checkpoint.spec.needs_history:
         text["version"] = 8
+    if checkpoint.per_tensor:
+        text |= {"version": 9, "per_tensor": [list(run) for run in checkpoint.per_tensor]}
     if checkpoint.part_clocks:
         text["part_clocks"] = [list(one) for one in checkpoint.part_clocks]
     for table in (one for stored in checkpoint.tables for one in stored.with_members):
@@ -203,7 +234,8 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
         owners = [(str(key), rank, at, size) for key, rank, at, size in said.get("records", ())]
         numbers = [step, *(at for at, _ in rates), *(number for owner in owners for number in owner[1:])]
         updated = tuple((first, count) for first, count in said.get("unfinished", ()))
-        numbers += [number for run in updated for number in run]
+        per_tensor = tuple((first, count) for first, count in said.get("per_tensor", ()))
+        numbers += [number for run in (*updated, *per_tensor) for number in run]
         part_clocks = tuple(map(tuple, said.get("part_clocks", ())))
         numbers += [clock for one in part_clocks for clock in one]
         if set(map(len, part_clocks)) != ({spec.ranks} if spec.tables and spec.mode.asynchronous else set()):
@@ -228,7 +260,9 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
     trained = [tensor for tensor in spec.tensors if not tensor.buffer]
     for name in names:
         expected |= {f"{OPTIMIZER}{name}/{t.name}": (t.shape, FLOAT) for t in trained}
-    powers = initial_scalars(layout)
+    if any(first + count > layout.blocks for first, count in per_tensor):
+        raise CheckpointError("invalid blocks with scalars per tensor", "the file is corrupt")
+    powers = np.zeros((layout.blocks, max(_scalar_counts(layout, per_tensor), default=0)), np.float64)
     if powers.size:
         expected[SCALARS] = (powers.shape, np.dtype("<f8"))
     expected |= {f"{STATE}{at}": ((owner[3],), np.dtype(np.uint8)) for at, owner in enumerate(owners)}
@@ -266,6 +300,7 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
         unfinished=unfinished,
         tables=tables,
         part_clocks=part_clocks,
+        per_tensor=per_tensor,
     )
 
 

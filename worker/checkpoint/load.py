@@ -14,9 +14,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeAlias
 
-import numpy as np
-import numpy.typing as npt
-
 from paramserver.model import clocks
 from paramserver.model.layout import Layout
 from paramserver.model.replacement import Replacement
@@ -159,7 +156,7 @@ class Loader:
             progress(done, total)
 
         for place, part in enumerate(parts):
-            scalars: npt.NDArray[np.float64] | None = checkpoint.scalars if place == 0 else None
+            scalars = checkpoint.scalar_rows() if place == 0 else None
             self._sender = Sender(
                 self._cluster, grant.model, grant.epoch, self._catalogue, part=place, scalars=scalars, stored=stored
             )

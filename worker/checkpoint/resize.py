@@ -14,23 +14,16 @@ from dataclasses import replace
 from paramserver.common.listing import listed
 from paramserver.model import clocks
 from paramserver.model.clocks import Clocks
-from paramserver.model.grouped_update import first_scalars
-from paramserver.model.layout import Layout
 from paramserver.wire import offsets
 from paramserver.wire.offsets import OFFSETS_KEY
 from paramserver.wire.records import POSITION_KEY, STATE_BYTES_MAX, TRACKED_KEY, Record
 from paramserver.worker import plain_data
-from paramserver.worker.checkpoint.contents import Checkpoint, initial_scalars
+from paramserver.worker.checkpoint.contents import Checkpoint, padded
 from paramserver.worker.checkpoint.half_pushes import applied_rows
 from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.tables.applied_rows import APPLIED_KEY
 
 log = logging.getLogger("paramserver")
-
-
-def scalar_rows(saved: Checkpoint) -> list[tuple[float, ...]]:
-    layout = Layout(saved.spec)
-    return [tuple(saved.scalars[at, : len(first_scalars(layout, at))].tolist()) for at in range(layout.blocks)]
 
 
 def half_batches(saved: Checkpoint) -> dict[int, Record]:
@@ -80,10 +73,10 @@ def asynchronous(saved: Checkpoint, ranks: int) -> Checkpoint:
         return tuple(new)
 
     spec = replace(saved.spec, ranks=ranks)
-    scalars = initial_scalars(Layout(spec))
-    for block, row in enumerate(scalar_rows(saved)):
-        new = (*clocks.split(saved.spec, row)[0], *converted(clocks.in_scalars(saved.spec, row)))
-        scalars[block, : len(new)] = new
+    rows = saved.scalar_rows()
+    scalars = padded(
+        [(*clocks.split(saved.spec, row)[0], *converted(clocks.in_scalars(saved.spec, row))) for row in rows]
+    )
     records = [*_shared_records(saved, least), *_all_offsets(saved, old_steps, list(moved))]
     for record in saved.records:
         if (
@@ -105,7 +98,7 @@ def asynchronous(saved: Checkpoint, ranks: int) -> Checkpoint:
 
 
 def _clocks_by_block(saved: Checkpoint) -> list[Clocks]:
-    return [*(clocks.in_scalars(saved.spec, one) for one in scalar_rows(saved)), *saved.part_clocks]
+    return [*(clocks.in_scalars(saved.spec, one) for one in saved.scalar_rows()), *saved.part_clocks]
 
 
 def _new_ranks(saved: Checkpoint, halves: Mapping[int, Record], ranks: int) -> dict[int, int]:

@@ -19,7 +19,7 @@ from paramserver.model.layout import Layout
 from paramserver.numerics.types import Flat
 from paramserver.wire.records import Record
 from paramserver.worker.checkpoint.blocks import BlockReader, Blocks, ReadTable
-from paramserver.worker.checkpoint.contents import Checkpoint
+from paramserver.worker.checkpoint.contents import Checkpoint, padded, per_tensor_in
 from paramserver.worker.checkpoint.tables import COUNTS
 from paramserver.worker.cluster.catalogue import Catalogue, Description, PinGrant
 from paramserver.worker.cluster.discovery import Cluster
@@ -175,7 +175,8 @@ class Saver:
             step=blocks.step,
             weights=blocks.weights,
             slots=blocks.slots,
-            scalars=blocks.scalars,
+            scalars=padded(blocks.scalars),
+            per_tensor=per_tensor_in(Layout(model.spec), blocks.scalars),
             unfinished=blocks.unfinished,
             records=blocks.records,
             tables=blocks.tables,

@@ -111,7 +111,7 @@ class StepControl:
 
     def leave_out(self, absent: Collection[int]) -> None:
         """Record which tensors have no value. Call this before any of their blocks is sent."""
-        self._absent = absent if self._layout.spec.param_groups else ()
+        self._absent = absent
 
     def summed(self, frame: BlockFrame) -> None:
         """Record that a leader holds the complete sum of a block."""

@@ -10,6 +10,8 @@ A block's residual changes only when the block is acknowledged, so a restarted s
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import numpy as np
 
 from paramserver.model.layout import Layout
@@ -37,12 +39,20 @@ class ErrorFeedback:
         does not change.
         """
 
-    def encode(self, block: int, gradient: Flat) -> memoryview:
-        """Add the residual to a block's gradient, and return the encoded result."""
+    def encode(self, block: int, gradient: Flat, omitted: Sequence[slice] = ()) -> memoryview:
+        """Add the residual to a block's gradient, and return the encoded result.
+
+        The slices in `omitted` have no gradient. They are sent as zeros, and keep their residual for a later step.
+        """
+        residual = self._left_out[self._layout.block_slice(block)]
         with np.errstate(all="ignore"):
-            wanted = gradient + self._left_out[self._layout.block_slice(block)]
+            wanted = gradient + residual
+            for span in omitted:
+                wanted[span] = 0
             payload = encode(self._codec, wanted)
             wanted -= floats(received(self._codec, payload, wanted.size))
+        for span in omitted:
+            wanted[span] = residual[span]
         if block not in self._acknowledged:
             self._sent[block] = wanted
         return payload

@@ -13,15 +13,16 @@ leader then sends the original bytes of block 3, followed by those of block 6.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Container, Iterable
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from functools import partial
+from typing import TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
 from paramserver.common.checksum import crc32c
 from paramserver.common.listing import listed
-from paramserver.model.grouped_update import first_scalars
+from paramserver.model.grouped_update import absent_spans, ignores_zeros
 from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import Codec, Encoded, Values
 from paramserver.numerics.gradient_codecs import PushCodec, encode
@@ -32,6 +33,9 @@ from paramserver.worker.pull.destination import HeldBlocks
 from paramserver.worker.push.control import NO_CHECKSUM, StepControl
 from paramserver.worker.push.error_feedback import ErrorFeedback
 from paramserver.worker.push.local_update import LocalStep
+
+ScalarRows: TypeAlias = Sequence[tuple[float, ...]] | npt.NDArray[np.float64]
+"""The optimizer's scalars of each block, without padding."""
 
 
 class GroupStep:
@@ -59,7 +63,7 @@ class GroupStep:
         empty: Container[int] = (),
         ready: Container[int] | None = None,
         part: int = 0,
-        scalars: npt.NDArray[np.float64] | None = None,
+        scalars: ScalarRows | None = None,
         acknowledged: Callable[[int], None] = lambda _: None,
         control: StepControl | None = None,
         local: LocalStep | None = None,
@@ -186,7 +190,7 @@ class GroupStep:
             return frame(crc=crc32c(payload), payload=payload, absent=absent)
         if self._gradient is None:
             return frame(kind=self.kind)
-        if block in self._empty:
+        if block in self._empty or (absent and absent.bit_count() == len(layout.tensors_in(block))):
             return frame(kind=PushKind.EMPTY)
         encoded = self._encoded.get(block)
         if encoded is None:
@@ -194,7 +198,7 @@ class GroupStep:
             if isinstance(self._gradient, Encoded):
                 payload = self._gradient.shorts[place].data.cast("B")
             elif self._feedback is not None:
-                payload = self._feedback.encode(block, self._gradient[place])
+                payload = self._feedback.encode(block, self._gradient[place], absent_spans(layout, block, absent))
             else:
                 payload = encode(codec, self._gradient[place])
             encoded = (codec, payload, crc32c(payload))
@@ -203,14 +207,16 @@ class GroupStep:
             if self.kind is not PushKind.INITIAL:
                 self._encoded[block] = encoded
         codec, payload, crc = encoded
-        scalars = () if self._scalars is None else self._scalars[block, : len(first_scalars(layout, block))].tolist()
+        if absent and ignores_zeros(layout.spec):
+            absent = 0  # The zeros suffice, and servers of any release can apply them.
         return frame(
             kind=self.kind,
             codec=codec,
             crc=crc,
             part=self._part,
-            scalars=tuple(scalars),
+            scalars=() if self._scalars is None else tuple(self._scalars[block]),
             absent=absent,
+            partial=bool(absent) and not layout.spec.param_groups,
             payload=payload,
         )
 

@@ -17,7 +17,6 @@ from dataclasses import dataclass
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 import numpy as np
-import numpy.typing as npt
 
 from paramserver.common.errors import Reason, Refusal
 from paramserver.common.listing import listed
@@ -36,7 +35,7 @@ from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.device.arrays import on_host
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, ParameterServerError
 from paramserver.worker.pull.puller import Puller, PullTarget
-from paramserver.worker.push.group_step import GroupStep
+from paramserver.worker.push.group_step import GroupStep, ScalarRows
 from paramserver.worker.push.stream import GroupPusher
 from paramserver.worker.tables.edits import RowEditor
 from paramserver.worker.tables.loading import InitialRows, RowLoader
@@ -285,7 +284,7 @@ class Sender:
         catalogue: Catalogue,
         *,
         part: int = 0,
-        scalars: npt.NDArray[np.float64] | None = None,
+        scalars: ScalarRows | None = None,
         stored: Callable[[int], None] = lambda _: None,
         blocks: range | None = None,
     ) -> None:

@@ -206,7 +206,7 @@ class LocalStep:
                 plan = decode_plan(self._plan, spec)
                 scalars = grouped_update.update_block(layout, block, update, plan, total.absent, frame.norm)
             else:
-                scalars = grouped_update.update_ungrouped(layout, block, update)
+                scalars = grouped_update.update_ungrouped(layout, block, update, total.absent)
         return BlockState(frame.version, update.out, before.slots, scalars)
 
     def _accept(self, block: int, state: BlockState) -> bool:

@@ -6,6 +6,7 @@ from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.common.released_errors import holder_name_in
 from paramserver.model.spec import Mode
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker import errors
 
 
@@ -91,6 +92,12 @@ def _exception(refusal: Refusal) -> errors.ParameterServerError:
             return older_server("the model needs named tables, which a server lacks: it runs an older version")
         case Reason.CONFLICT if refusal.condition == Condition.TABLE_FULL:
             return errors.TableFull(_cause(refusal), refusal.hint)
+        case Reason.INVALID if refusal.field == "kind" and refusal.received == str(pb.PARTIAL):
+            return older_server(
+                "the push omits a tensor that shares a block with another, and a server would change that tensor: it "
+                "runs an older version",
+                "upgrade all servers; until then push every tensor, or use a model with parameter groups",
+            )
         case Reason.GONE:
             return errors.Gone(_cause(refusal), refusal.hint, version=refusal.version)
         case Reason.NON_FINITE:

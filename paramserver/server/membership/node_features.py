@@ -22,6 +22,7 @@ from paramserver.server.features import (
     LOCKS,
     NAMED_TABLES,
     NEVER_REQUIRED,
+    OMITTED,
     REVISED_TABLES,
     STRIPES,
     TABLE_UNDO,
@@ -107,6 +108,7 @@ class NodeFeatures:
         if catalogue.closed or self._founds_closed():
             names.add(CLOSED_CLUSTERS)
         names |= {REVISED_TABLES for shard in shards if shard.info.create.revised}
+        names |= {OMITTED for shard in shards if shard.info.create.omits}
         names |= {NAMED_TABLES for shard in shards if shard.info.create.edits}
         names |= {FENCED_EDITS for shard in shards if isinstance(shard, TableShard) and shard.edits.fences}
         names |= {TABLE_UNDO for shard in shards if isinstance(shard, TableShard) and shard.undo_in_snapshot}

@@ -157,22 +157,12 @@ def test_frozen_tensors_never_change() -> None:
         assert model.push_pull({"b": trained["b"]}, partial=True).result().version == 4
 
 
-@pytest.mark.parametrize(
-    ("frozen", "decay", "pattern"),
-    [
-        (["x"], 0.0, "'x'"),
-        (list(SHAPES), 0.0, "all tensors"),
-        (["a"], 0.5, "blocks 1 also hold trained tensors, and weight decay 0.5"),
-        (["a", "b"], 0.5, "blocks 4 also hold"),
-    ],
-)
-def test_invalid_frozen_tensors_are_rejected(frozen: list[str], decay: float, pattern: str) -> None:
-    """Unknown names and freezing every tensor are errors. With weight decay, so is sharing a block with a trained
-    tensor.
-    """
+@pytest.mark.parametrize(("frozen", "pattern"), [(["x"], "'x'"), (list(SHAPES), "all tensors")])
+def test_invalid_frozen_tensors_are_rejected(frozen: list[str], pattern: str) -> None:
+    """Unknown names and freezing every tensor are errors."""
     with client_of(FakeCluster()) as client:
         with pytest.raises(errors.InvalidArgument, match=pattern):
-            model_of(client, frozen=frozen, optimizer=sgd(0.5, weight_decay=decay))
+            model_of(client, frozen=frozen)
 
 
 def test_weight_decay_allows_frozen_tensors_in_separate_blocks() -> None:

@@ -21,7 +21,7 @@ from paramserver.wire.records import Record
 from paramserver.worker.adapters.shares.connections import Connections
 from paramserver.worker.adapters.shares.share import Share
 from paramserver.worker.api.client.client import Client
-from paramserver.worker.checkpoint.contents import initial_scalars
+from paramserver.worker.checkpoint.contents import initial_rows
 from paramserver.worker.checkpoint.load import Loader
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.errors import Cancelled, NotFound
@@ -109,7 +109,7 @@ def _send(
     async def send(client: Client) -> str:
         slots = model.spec.optimizer.first_state(share.elements)[0] if with_state else ()
         for part, array in enumerate((values, *slots)):
-            scalars = initial_scalars(share.layout) if with_state and not part else None
+            scalars = initial_rows(share.layout) if with_state and not part else None
             sender = Sender(client._cluster, model, epoch, client._catalogue, part=part, scalars=scalars)
             try:
                 await sender.send(client._network, client._routes, share.addressed(array), share.layout)

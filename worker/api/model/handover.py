@@ -205,7 +205,7 @@ class Handover:
             self._receive_all()
             if self._missing and not partial:
                 named = listed(f"tensor {name!r}: expected a gradient, received nothing" for name in self._missing)
-                raise InvalidArgument(named, "put() it, or finish(partial=True), which counts it as zeros")
+                raise InvalidArgument(named, "put() it, or finish(partial=True), which leaves it out of the step")
             for name, view in self._views.items():
                 if self.buffer.setdefault(name, view) is not view and name not in self._missing:
                     self.buffer[name] = view

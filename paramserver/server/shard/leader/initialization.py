@@ -16,9 +16,10 @@ from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal, disk_full, invalid
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.runtime.interface import Committed, Outcome, Refused
+from paramserver.model.grouped_update import is_per_tensor
 from paramserver.numerics.codecs import check_size, decode
 from paramserver.numerics.types import FLOAT
-from paramserver.server.features import OVERFLOWED, UNFINISHED, nodes_without, older_server
+from paramserver.server.features import OMITTED, OVERFLOWED, UNFINISHED, nodes_without, older_server, require
 from paramserver.server.shard.leader.open_sum import SumCommand
 from paramserver.server.shard.leader.proposer import SUM_THREAD, ShardProposer
 from paramserver.server.shard.leader.streams import InitialStream, StreamState
@@ -88,6 +89,8 @@ class Initialization:
             slots = self._shard.slots
             expected = f"0 to {slots}, with the optimizer's numbers beside part 0" if info.create.loaded else "0"
             raise invalid("part", expected, problem)
+        if frame.scalars and is_per_tensor(info.layout, frame.block, len(frame.scalars)):
+            require(OMITTED, self._lacking, "a checkpoint whose pushes have omitted tensors")
         if frame.part == NEXT_WEIGHTS_PART and (nodes := nodes_without(UNFINISHED, self._lacking)):
             raise Refusal(
                 Reason.CONFLICT,

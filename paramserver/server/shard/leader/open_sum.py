@@ -229,11 +229,13 @@ class OpenSum:
         return self._command(PushKind.GRADIENT, buffer)
 
     def _new_buffer(self) -> tuple[Buffer, Buffer]:
-        grouped = self._grouped()
+        grouped = self._grouped(PushKind.GRADIENT)
         return new_buffer(self._elements, self._codec, b"" if grouped is None else grouped.trailer)
 
-    def _grouped(self) -> GroupedFields | None:
-        return GroupedFields(self._plan, max(self._absent, 0)) if self.info.create.spec.param_groups else None
+    def _grouped(self, kind: PushKind) -> GroupedFields | None:
+        if self.info.create.spec.param_groups:
+            return GroupedFields(self._plan, max(self._absent, 0))
+        return GroupedFields(absent=self._absent) if kind is PushKind.GRADIENT and self._absent > 0 else None
 
     def _overflows(self, total: Flat, peak: float) -> bool:
         """Return whether the sum must be rejected because it is not finite or would overflow the log's codec."""
@@ -305,7 +307,7 @@ class OpenSum:
             count=info.count,
             elements=self._elements,
             codec=self._codec,
-            grouped=self._grouped(),
+            grouped=self._grouped(kind),
         )
         self._tree = None
         values, body_crc = None, 0

@@ -20,6 +20,7 @@ weights, n for the optimizer's n-th array), a u32 count of the block's optimizer
 
 Kind 4 is an update of a model with parameter groups. It extends kind 1 with an f64 norm at offset 68, the u32 size of
 the plan at 76, and the u32 size of the mask of absent tensors at 80. The plan and the mask follow the values.
+A model without groups uses kind 4 only for a gradient with absent tensors, and then has neither a plan nor a norm.
 
 Kind 5 updates the rows of tables (`server/shard/machine/tables/commands.py`).
 
@@ -36,7 +37,7 @@ from __future__ import annotations
 import contextlib
 import math
 import struct
-from dataclasses import replace
+from dataclasses import field, replace
 from typing import Annotated, Any, TypeAlias
 
 import numpy as np
@@ -75,7 +76,7 @@ _GROUPED = struct.Struct("<dII")
 
 @dataclass(frozen=True, slots=True)
 class GroupedFields:
-    """The additional fields in an update of a model with parameter groups.
+    """The additional fields in an update of a model with parameter groups, or in one that omits tensors.
 
     `plan` is an encoded `StepPlan`, which holds the step's hyperparameters. Bit n of `absent` is set if no rank
     had a value for the block's n-th tensor. `norm` is the norm of the model's mean gradient, or one of the special
@@ -218,6 +219,8 @@ class CreateShard:
     stride: int = 0
     edits: Edits | None = None
     """Like `revised`, this is set only in the state."""
+    omits: bool = field(default=False, compare=False)
+    """True once the shard depends on `features.OMITTED`. This too is set only in the state."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -39,7 +39,7 @@ from google.protobuf.message import DecodeError
 
 from paramserver.common.checksum import DIGEST_BYTES, crc32c
 from paramserver.common.errors import Refusal
-from paramserver.model.grouped_update import first_scalars
+from paramserver.model.grouped_update import first_scalars, is_per_tensor
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.shard.machine.commands import UpdateBlock, create_from_proto, create_to_proto, decode
 from paramserver.server.shard.machine.copy_on_write import CopyOnWriteCost
@@ -61,6 +61,10 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.protos import view_from_proto, view_to_proto
 from paramserver.wire.records import Record
 
+MAGIC_11 = b"PSSHARD\x0b"
+"""Format 11 is written once a model without parameter groups has omitted a tensor. A block can then have scalars per
+tensor, so a pinned version has its own u32 count of scalars.
+"""
 MAGIC_10 = b"PSSHARD\x0a"
 """Format 10 adds the record that undoes each table's last step. It is written only if every node can read it."""
 MAGIC_9 = b"PSSHARD\x09"
@@ -119,6 +123,7 @@ def dump(
     magic = MAGIC_8 if any(shard.info.create.revised for shard in shards) else magic
     magic = MAGIC_9 if any(shard.info.create.edits for shard in shards) else magic
     magic = MAGIC_10 if with_undo and any(shard.info.create.parts for shard in shards) else magic
+    magic = MAGIC_11 if any(shard.info.create.omits for shard in shards) else magic
 
     def chunks() -> Iterator[Chunk]:
         gone = pb.ShardsDeleted(settled=deleted.settled, models=sorted(deleted.models)).SerializeToString()
@@ -134,7 +139,7 @@ def dump(
             blocks.reverse()
             while blocks:
                 seen, own, kept, staged, borrowed = blocks.pop()
-                yield from _dump_block(seen, own, kept)
+                yield from _dump_block(seen, own, kept, magic)
                 if info.create.stride:
                     yield _COUNT.pack(0 if staged is None else len(staged.payload))
                     yield from () if staged is None else (staged.payload,)
@@ -164,7 +169,7 @@ def _load_values(reader: _Reader) -> RankValues:
     return RankValues.of(gathered, records)
 
 
-def _dump_block(seen: BlockVersion, own: ApplyOnlyState, kept: PinnedBlock | None) -> Iterator[Chunk]:
+def _dump_block(seen: BlockVersion, own: ApplyOnlyState, kept: PinnedBlock | None, magic: bytes) -> Iterator[Chunk]:
     if seen.unhashed:  # Every release verifies a loaded block against its last digest.
         seen = seen.with_digest(own.digest_with(seen.version, seen.weights))
     if seen.previous is None:
@@ -194,7 +199,8 @@ def _dump_block(seen: BlockVersion, own: ApplyOnlyState, kept: PinnedBlock | Non
     for slot in own.slots:
         yield slot.data.cast("B")
     if kept is not None and kept.version != seen.version:
-        yield _KEPT.pack(kept.version, kept.crc) + struct.pack(f"<{len(kept.scalars)}d", *kept.scalars)
+        count = _COUNT.pack(len(kept.scalars)) if magic >= MAGIC_11 else b""
+        yield _KEPT.pack(kept.version, kept.crc) + count + struct.pack(f"<{len(kept.scalars)}d", *kept.scalars)
         for array in (kept.weights, *kept.slots):
             yield array.data.cast("B")
 
@@ -204,7 +210,7 @@ def load(chunks: Iterator[memoryview], spill: Path | None = None) -> tuple[list[
     reader = _Reader(chunks)
     try:
         magic = reader.take(len(MAGIC))
-        if magic not in (MAGIC_10, MAGIC_9, MAGIC_8, MAGIC_7, MAGIC_6, MAGIC_4, MAGIC, MAGIC_1, MAGIC_2):
+        if magic not in (MAGIC_11, MAGIC_10, MAGIC_9, MAGIC_8, MAGIC_7, MAGIC_6, MAGIC_4, MAGIC, MAGIC_1, MAGIC_2):
             raise ShardSnapshotCorrupt("not a snapshot of a data group, or of a newer format")
         count, gone = reader.count(SHARDS_MAX), pb.ShardsDeleted()
         if magic >= MAGIC:
@@ -243,7 +249,7 @@ def _load_shard(reader: _Reader, magic: bytes, spill: Path | None) -> Shard:
     )
     shard.restore_rest(reader.take)
     for index in range(info.size):
-        _load_block(reader, shard, index)
+        _load_block(reader, shard, index, magic)
         if create.stride:
             shard.staged[index] = _load_staged(reader, shard, index)
     if magic >= MAGIC_4:
@@ -270,7 +276,7 @@ def _steps_from_proto(message: pb.ShardSteps) -> StepState:
     return StepState(hold, message.rate_number, rates, pin, message.pins_ended)
 
 
-def _load_block(reader: _Reader, shard: Shard, index: int) -> None:
+def _load_block(reader: _Reader, shard: Shard, index: int, magic: bytes) -> None:
     head = _BLOCK.unpack(reader.take(_BLOCK.size))
     version, epoch, crc, previous_crc, has_weights, previous_kind, scalars, digests, kept_kind, parts, high = head
     scalars += high << 8
@@ -291,8 +297,7 @@ def _load_block(reader: _Reader, shard: Shard, index: int) -> None:
         if values is not None and crc32c(values.data.cast("B")) != expected:
             raise ShardSnapshotCorrupt(f"model {shard.info.create.model} block {index}: weights do not match their CRC")
     slots = tuple(reader.floats(elements, writeable=True) for _ in range(shard.slots_of(index)))
-    if len(numbers) != len(first_scalars(shard.info.layout, shard.info.block_at(index))):
-        raise ShardSnapshotCorrupt(f"model {shard.info.create.model} block {index}: {len(numbers)} scalars")
+    _check_scalar_count(shard, index, len(numbers))
     shard.private[index] = ApplyOnlyState(slots, numbers, epoch, parts or 1)
     shard.block_versions[index] = BlockVersion(
         version,
@@ -307,11 +312,17 @@ def _load_block(reader: _Reader, shard: Shard, index: int) -> None:
     if kept_kind == _SAME:
         shard.kept[index] = PinnedBlock(version, weights, crc, slots, numbers)
     elif kept_kind == _OWN:
-        shard.kept[index] = _load_kept(reader, shard, index)
+        shard.kept[index] = _load_kept(reader, shard, index, magic)
     if known and shard.state_digest(index, version, weights) != known[-1][1]:
         raise ShardSnapshotCorrupt(
             f"model {shard.info.create.model} block {index}: digest of version {version} differs"
         )
+
+
+def _check_scalar_count(shard: Shard, index: int, count: int) -> None:
+    layout, block = shard.info.layout, shard.info.block_at(index)
+    if count != len(first_scalars(layout, block)) and not is_per_tensor(layout, block, count):
+        raise ShardSnapshotCorrupt(f"model {shard.info.create.model} block {index}: {count} scalars")
 
 
 def _load_staged(reader: _Reader, shard: Shard, index: int) -> Staged | None:
@@ -324,9 +335,10 @@ def _load_staged(reader: _Reader, shard: Shard, index: int) -> Staged | None:
     return Staged(command, payload)
 
 
-def _load_kept(reader: _Reader, shard: Shard, index: int) -> PinnedBlock:
+def _load_kept(reader: _Reader, shard: Shard, index: int, magic: bytes) -> PinnedBlock:
     version, crc = _KEPT.unpack(reader.take(_KEPT.size))
-    count = len(shard.private[index].scalars)
+    count = reader.count(PART_BYTES_MAX) if magic >= MAGIC_11 else len(shard.private[index].scalars)
+    _check_scalar_count(shard, index, count)
     scalars = struct.unpack(f"<{count}d", reader.take(8 * count))
     elements = shard.elements(index)
     weights = reader.floats(elements)
