@@ -54,7 +54,7 @@ class DiLoCo(keras.callbacks.Callback):
         delay: int = 0,
         alpha: float = 0.0,
         min_workers: int = 1,
-        grace: float = 1.0,
+        grace: float | None = None,
         weight: int | None = None,
         late: str = "drop",
         timeout: float | None = None,
