@@ -36,13 +36,14 @@ from paramserver.worker.adapters.flower.values import dumps, loads
 from paramserver.worker.adapters.run_identity import REOPENED, reject, resume_is_forced
 from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, RankTaken
-from paramserver.worker.publish.publisher import KEEP, Publisher, discard_parts, read_stored
+from paramserver.worker.publish.publisher import Publisher, discard_parts, read_stored
 from paramserver.worker.publish.subscriber import Weights
 from paramserver.worker.types.spec import check_name
 
 FORMAT = 3
 HISTORIES = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
 RETRY_S = 0.5
+KEEP_ROUNDS = 2
 
 _started: set[tuple[str, str]] = set()
 """The runs that this process has started, as (cluster, name).
@@ -219,7 +220,7 @@ class Durable(Strategy):
         return contextlib.nullcontext(self._servers) if isinstance(self._servers, Client) else connect(self._servers)
 
     @contextlib.contextmanager
-    def _publisher(self, client: Client, name: str, keep: int = KEEP) -> Iterator[Publisher]:
+    def _publisher(self, client: Client, name: str, keep: int = KEEP_ROUNDS) -> Iterator[Publisher]:
         end, reported = time.monotonic() + self._wait_s, False
         while True:
             try:
@@ -241,7 +242,7 @@ class Durable(Strategy):
         with contextlib.suppress(FailedPrecondition):
             discard_parts(client, weights)
         # The state can be one round ahead of the arrays, so keep one more version of it.
-        with self._publisher(client, state_name(self.name), KEEP + 1) as states:
+        with self._publisher(client, state_name(self.name), KEEP_ROUNDS + 1) as states:
             last = max((one.version for one in client.describe(self.name).published), default=0)
             # A leader that cannot discard parts rolls back only this one.
             if any(one.version > last for one in client.describe(states.name).published):
