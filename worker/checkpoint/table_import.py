@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import logging
 import math
 import os
 import tempfile
@@ -116,9 +115,7 @@ def from_export(
                     found[member.name] = partial(_member_of, imported(stored, path), at)
     if required and (missing := listed((repr(name) for name in own if name not in found), ", ")):
         cause = f"{str(path)!r} has no rows for table {missing}; its tables are {listed(names, ', ') or 'none'}"
-        if not found:
-            raise CheckpointError(cause, "pass initial_rows for each table by name")
-        logging.getLogger("paramserver").warning(cause)
+        raise CheckpointError(cause, "pass initial_rows by name, for the tables that should start from a file")
     return found
 
 

@@ -18,7 +18,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import paramserver
 from paramserver import Change, cli
-from paramserver.errors import FailedPrecondition, InvalidArgument, SpecMismatch
+from paramserver.errors import CheckpointError, FailedPrecondition, InvalidArgument, SpecMismatch
 from paramserver.lab.cluster import Cluster
 from paramserver.torch import (
     DistributedOptimizer,
@@ -196,7 +196,9 @@ def test_plain_modules_and_warm_starts_have_the_trained_rows(client, tmp_path, u
         for plain in (to_plain(served), to_plain(Net("user", "item"), export)):
             assert type(plain.sparse) is torchrec.EmbeddingBagCollection
             assert torch.equal(plain(KEYS), expected)
-    with opened(client, Net("user", "item", "city"), initial_rows=export) as optimizer:
+    with pytest.raises(CheckpointError, match=r"has no rows for table 'sparse\.city'"):
+        opened(client, Net("user", "item", "city"), initial_rows=export)
+    with opened(client, Net("user", "item", "city"), initial_rows={"sparse.user": export}) as optimizer:
         assert rows(optimizer)["user"][:6] == users[:6].tolist()
 
 
