@@ -148,7 +148,7 @@ def test_slow_push_times_out_with_its_cause_and_can_be_resumed(client):
 def test_closing_ends_a_push_that_waits(client):
     model = started(client, mode=paramserver.ssp(1), ranks=2)
     future = push(model)
-    model.close()
+    model.close(release=False)
     with pytest.raises(errors.OutcomeUnknown):
         future.result()
 

@@ -1,6 +1,7 @@
 """Ordinary scripts for the plain client can run again, lose no push, and get errors that name their mistake."""
 
 import asyncio
+import contextlib
 import copy
 import itertools
 import pickle
@@ -141,15 +142,50 @@ model.push(dict(w=w - 1))
     assert (done.stderr, weight(client, name)) == ("", 1)
 
 
-@pytest.mark.parametrize("ending", ["close", "timeout of the push", "timeout of the exit"])
-def test_a_push_that_cannot_finish_is_logged(client, name, ending, caplog, monkeypatch):
+def test_close_finishes_the_push(client, name):
+    model = client.model(name, **MODEL)
+    model.push(UP)
+    model.close()
+    assert weight(client, name) == 1
+
+
+@pytest.mark.parametrize("closed", ["model", "client"])
+@pytest.mark.parametrize("ending", ["timeout of the push", "timeout of the exit"])
+def test_closing_raises_for_a_push_that_cannot_finish(cluster, name, closed, ending, monkeypatch):
     if ending == "timeout of the exit":
         monkeypatch.setattr("paramserver.worker.api.model.loop.EXIT_WAIT_S", 0.01)
-    with client.model(name, ranks=2, **MODEL) as model:
+    with paramserver.connect(cluster.endpoints) as client:
+        model = client.model(name, ranks=2, **MODEL)
         model.push(UP, timeout=0.01 if ending == "timeout of the push" else None)
-        if ending == "close":
-            model.close()
-    assert caplog.text.count(f"step 0 of {name!r} may not have been applied") == 1
+        with pytest.raises(paramserver.errors.OutcomeUnknown, match=f"step 0 of '{name}' may not have been applied"):
+            (model if closed == "model" else client).close()
+        with pytest.raises(paramserver.errors.Closed):
+            model.pull()
+
+
+def test_a_push_that_is_abandoned_on_purpose_or_by_an_error_is_only_logged(client, name, caplog):
+    first, second = (client.model(name, ranks=3, **MODEL | {"rank": rank}) for rank in (0, 1))
+    first.push(UP)
+    first.close(release=False)
+    second.push(UP)
+    with pytest.raises(ZeroDivisionError), contextlib.closing(second):
+        raise ZeroDivisionError
+    assert caplog.text.count(f"step 0 of {name!r} may not have been applied") == 2
+
+
+def test_a_program_whose_last_push_fails_finishes_and_exits_with_1(cluster, name, tmp_path):
+    """The file that the script has left open is still flushed, and its own exit handler still runs."""
+    script = f"""
+import atexit, numpy as np, paramserver
+notes = open({str(tmp_path / "notes")!r}, "w")
+atexit.register(notes.write, "finished")
+client = paramserver.connect({cluster.endpoints!r})
+model = client.model({name!r}, initial=dict(w=np.zeros(1)), optimizer=paramserver.sgd(1), rank=0, ranks=2)
+model.push(dict(w=np.ones(1)), timeout=0.01)
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True)
+    assert (done.returncode, (tmp_path / "notes").read_text()) == (1, "finished")
+    assert f"step 0 of {name!r} may not have been applied" in done.stderr
 
 
 def test_a_loop_without_a_push_is_told_how_to_skip_a_batch(client, name, caplog):

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import sys
 from collections.abc import AsyncIterator, Callable, Collection, Generator, Iterator, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Literal, TypeVar, overload
@@ -349,7 +350,8 @@ class Client:
 
         It takes the same arguments and raises the same errors as [`paramserver.Client.close`][].
         """
-        await _in_thread(lambda: self._client.close(release=release))
+        error = sys.exception()
+        await _in_thread(lambda: self._client._close(release, error))
 
     async def __aenter__(self) -> Client:
         return self
@@ -708,7 +710,8 @@ class Model:
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.close`][].
         """
-        await _in_thread(lambda: self._model.close(release=release))
+        error = sys.exception()
+        await _in_thread(lambda: self._model._close(release, error))
 
     async def __aenter__(self) -> Model:
         return self

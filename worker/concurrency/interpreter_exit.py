@@ -10,19 +10,21 @@ threads are about to be stopped and an exception would only print a traceback.
 from __future__ import annotations
 
 import atexit
+import ctypes
 import sys
 import threading
+import traceback
 import weakref
 from collections.abc import Callable
 from typing import Protocol
+
+from paramserver.worker.errors import ParameterServerError
 
 _begun = False
 
 
 class Closable(Protocol):
     def close(self, *, release: bool = True) -> None: ...
-
-    def __exit__(self, kind: None, error: None, trace: None) -> None: ...
 
 
 def close_at_end(client: Closable) -> Callable[[], None]:
@@ -39,10 +41,24 @@ def close_at_end(client: Closable) -> Callable[[], None]:
         if found is not None and hasattr(sys, "last_value"):  # An uncaught exception sets sys.last_value.
             found.close(release=False)
         elif found is not None:
-            found.__exit__(None, None, None)
+            try:
+                found.close()
+            except ParameterServerError as error:
+                fail(error)
 
     atexit.register(close)
     return lambda: atexit.unregister(close)
+
+
+def fail(error: BaseException) -> None:
+    """Print the error of an `atexit` handler, and make the process exit with code 1.
+
+    Python ignores exceptions in these handlers. Calling `os._exit` here would skip the remaining handlers and lose the
+    buffers of open files, so the C library is told to call `_exit(1)` after Python has finished.
+    """
+    traceback.print_exception(error, limit=0)
+    libc = ctypes.CDLL(None)
+    libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(1), None)
 
 
 def block_if_exiting() -> None:

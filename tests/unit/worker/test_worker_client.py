@@ -130,7 +130,7 @@ def test_close_fails_an_in_flight_step_with_outcome_unknown() -> None:
     client = client_of(cluster)
     model = model_of(client)
     future = model.push_pull(gradients(0))
-    client.close()
+    client.close(release=False)
     with pytest.raises(errors.OutcomeUnknown, match="step 0 was abandoned: the model was closed while") as caught:
         future.result(30)
     assert (caught.value.step, caught.value.blocks) == (0, tuple(range(BLOCKS)))

@@ -124,7 +124,7 @@ def test_invalid_accumulation_calls_are_rejected() -> None:
         model.push_pull(gradients(0), timeout=5)
         with pytest.raises(errors.FailedPrecondition, match="in flight"):
             model.accumulate(gradients(0))
-        model.close()
+        model.close(release=False)
 
 
 def test_overflow_during_accumulation_names_the_tensor() -> None:

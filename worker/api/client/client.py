@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -688,21 +689,33 @@ class Client(ClientLocks, ModelAdmin):
     # --- closing
 
     def close(self, *, release: bool = True) -> None:
-        """Close all models and the connection. Steps in flight raise `OutcomeUnknown`.
+        """Close all models and the connection. Other threads that wait for a step get `OutcomeUnknown`.
 
-        A normal exit from `with` or from the program first waits up to 10 s for pushes that you have not waited for.
+        It first waits up to 10 s for pushes that you have not waited for, unless an exception is being handled.
         A second call does nothing, and neither does a call in a forked child.
 
         Args:
-            release: Release the ranks and locks now. Otherwise they become free when their leases expire.
+            release: Release the ranks and locks now. Otherwise they become free when their leases expire, and pushes
+                that you have not waited for are abandoned.
 
         Raises:
+            OutcomeUnknown: Such a push has failed or is unfinished. The client is closed nevertheless.
             FailedPrecondition: It was called from a callback of this client.
         """
+        self._close(release, sys.exception())
+
+    def _close(self, release: bool, error: BaseException | None) -> None:
         if not self._calls.own_process:
             return
         if self._calls.thread.inside:
             raise FailedPrecondition("close() in a callback of the client", "close the client from another thread")
+        try:
+            if release:
+                finish_pushes([components(model).steps for model in list(self._models)], error)
+        finally:
+            self._disconnect(release)
+
+    def _disconnect(self, release: bool) -> None:
         with self._lock:
             if self._calls.closed:
                 return
@@ -737,10 +750,7 @@ class Client(ClientLocks, ModelAdmin):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        try:
-            finish_pushes([components(model).steps for model in list(self._models)], error)
-        finally:
-            self.close()
+        self._close(True, error)
 
     def _forget_model(self, model: Model) -> None:
         with self._lock:

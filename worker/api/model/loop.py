@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from paramserver.worker.api.model.creation import start_over
 from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import FailedPrecondition, ParameterServerError
+from paramserver.worker.errors import FailedPrecondition, OutcomeUnknown, ParameterServerError
 from paramserver.worker.push.positions import Position
 
 log = logging.getLogger("paramserver")
@@ -47,13 +47,23 @@ def finished(name: str, step: int, until: int, servers: Iterable[str], unit: str
 
 
 def finish_pushes(models: Iterable[TrainingLoop], error: BaseException | None) -> None:
-    """Wait for the pushes that the script has not waited for, unless it exits because of a failure."""
-    if error is None or (isinstance(error, SystemExit) and not error.code):
-        deadline_s = time.monotonic() + EXIT_WAIT_S
-        for steps in models:
-            if (future := steps.unobserved) is not None:
-                with contextlib.suppress(ParameterServerError):  # Closing the handle logs it.
-                    future._wait(max(0.001, deadline_s - time.monotonic()))
+    """Wait for the pushes that the script has not waited for, unless it exits because of a failure.
+
+    Raises:
+        OutcomeUnknown: One of them has failed or is unfinished, which the script would otherwise never learn.
+    """
+    if error is not None and not (isinstance(error, SystemExit) and not error.code):
+        return
+    deadline_s = time.monotonic() + EXIT_WAIT_S
+    problems = []
+    for steps in models:
+        if (future := steps.unobserved) is not None:
+            with contextlib.suppress(ParameterServerError):  # `unnoticed_problem` describes it.
+                future._wait(max(0.001, deadline_s - time.monotonic()))
+            problems.append(steps.unnoticed_problem())
+            future._observed = True
+    if cause := "; ".join(filter(None, problems)):
+        raise OutcomeUnknown(cause, "call result() on the last push, or abandon it with close(release=False)")
 
 
 def is_script(frame: FrameType) -> bool:
@@ -93,6 +103,8 @@ class TrainingLoop:
         self._handle = handle
         self.pending: Future[Any] | None = None
         """The future of the step or contribution that was pushed last."""
+        self.pushed = 0
+        """One more than the last step that was submitted."""
         self.between_steps: Callable[[], None] | None = None
         """Called by `until` before it yields each step, and before it returns."""
         self.when_finished: Callable[[], None] | None = None
@@ -117,6 +129,14 @@ class TrainingLoop:
     def unobserved(self) -> Future[Any] | None:
         """The future of the last push, if the script has never waited for it."""
         return None if self.pending is None or self.pending._observed else self.pending
+
+    def unnoticed_problem(self) -> str:
+        """Describe the last push if it has not succeeded and the script has never waited for it, or else return ""."""
+        future = self.unobserved
+        # A push can complete after its future has timed out.
+        if future is None or 0 < self.pushed <= self._handle.engine.step or not (problem := future._problem()):
+            return ""
+        return f"{future._what} may not have been applied: {problem}"
 
     def position_of_push(self, given: Position) -> Position:
         """Return the position that a push carries. Raises FailedPrecondition if a stream has no batch for it."""

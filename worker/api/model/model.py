@@ -738,15 +738,28 @@ class Model:
         return self._calls.result(self._handle.save(path, step, timeout, progress, weights_only))
 
     def close(self, *, release: bool = True) -> None:
-        """Close the handle. This call never raises, but a step in flight raises `OutcomeUnknown`.
+        """Close the handle. Other threads that wait for a step get `OutcomeUnknown`.
 
+        It first waits up to 10 s for a push that you have not waited for, unless an exception is being handled.
         It frees the GPU memory and the page-locked memory of the handle and of its links. If there is any, the call
         waits for all work on that GPU. A second call does nothing, and neither does a call in a forked child.
 
         Args:
-            release: Release the rank now. Otherwise it becomes free when its lease expires.
+            release: Release the rank now. Otherwise it becomes free when its lease expires, and a push that you have
+                not waited for is abandoned.
+
+        Raises:
+            OutcomeUnknown: That push has failed or is unfinished. The handle is closed nevertheless.
         """
-        if not self._handle.closed and self._calls.own_process:
+        self._close(release, sys.exception())
+
+    def _close(self, release: bool, error: BaseException | None) -> None:
+        if self._handle.closed or not self._calls.own_process:
+            return
+        try:
+            if release:
+                finish_pushes([self._steps], error)
+        finally:
             self._tell_closed(self)
             self._steps.close(release)
 
@@ -756,7 +769,4 @@ class Model:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        try:
-            finish_pushes([self._steps], error)
-        finally:
-            self.close()
+        self._close(True, error)
