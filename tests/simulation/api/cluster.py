@@ -72,8 +72,8 @@ class SimulatedCluster:
         outcomes = [self.start_thread(work, *arguments) for arguments in zip(*iterables, strict=True)]
         return [outcome.result() for outcome in outcomes]
 
-    def connect(self, name=""):
-        client = SimulatedClient(self._world, name or f"client {next(self._numbers)}", self._world.hosts())
+    def connect(self, name="", **options):
+        client = SimulatedClient(self._world, name or f"client {next(self._numbers)}", self._world.hosts(), **options)
         self._clients.append(client)
         client.connect()
         return client

@@ -119,7 +119,14 @@ class _Network(SimulatedNetwork):
 class SimulatedClient(Client):
     """A client whose random session id depends only on its name."""
 
-    def __init__(self, world: Pool, name: str, servers: Sequence[str], cluster_name: str = "") -> None:
+    def __init__(
+        self,
+        world: Pool,
+        name: str,
+        servers: Sequence[str],
+        cluster_name: str = "",
+        policy: PullPolicy = PullPolicy.LEAST_OUTSTANDING,
+    ) -> None:
         self.world = world
         self.clock = VirtualTime(world.scheduler)
         self._thread = _Thread(world.scheduler)
@@ -133,7 +140,7 @@ class SimulatedClient(Client):
             servers,
             name=name,
             timeout=TIMEOUT_S,
-            policy=PullPolicy.LEAST_OUTSTANDING,
+            policy=policy,
             zone="",
             network=lambda: self._simulated_network,
             cluster_name=cluster_name,
