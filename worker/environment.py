@@ -112,10 +112,15 @@ def launched_rank(environment: Mapping[str, str] = os.environ) -> int | None:
     return int(found) if found.isascii() and found.isdigit() else None
 
 
+def launched_session(environment: Mapping[str, str] = os.environ) -> Path | None:
+    """Return the session file that the launcher gave this process, or None if it has no launcher."""
+    return Path(environment[SESSION]) if environment.get(LAUNCH) and environment.get(SESSION) else None
+
+
 def launcher_session(rank: int, ranks: int, environment: Mapping[str, str] = os.environ) -> Path | None:
     """Return the session file that the launcher gave this process, if the launcher numbers the ranks in this way."""
     same = (environment.get(RANK[0]), environment.get(RANKS[0])) == (str(rank), str(ranks))
-    return Path(environment[SESSION]) if same and environment.get(LAUNCH) and environment.get(SESSION) else None
+    return launched_session(environment) if same else None
 
 
 def local_rank_from_environment(environment: Mapping[str, str] = os.environ) -> int | None:

@@ -20,6 +20,7 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from functools import cached_property
 from typing import Any, TypeVar
 
+from paramserver.common import stop_notes
 from paramserver.common.errors import Reason, Refusal
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode
@@ -38,7 +39,8 @@ from paramserver.worker.cluster.rank_values import RankValueCalls
 from paramserver.worker.cluster.rate_changes import change_rate
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.tasks import all_of
-from paramserver.worker.errors import FailedPrecondition, Gone, OutcomeUnknown, ParameterServerError
+from paramserver.worker.environment import launched_session
+from paramserver.worker.errors import FailedPrecondition, Gone, OutcomeUnknown, ParameterServerError, TableFull
 from paramserver.worker.pull.destination import Target
 from paramserver.worker.pull.newest import NewestPuller
 from paramserver.worker.pull.puller import PulledBlock, Puller, PullTarget
@@ -166,6 +168,8 @@ class Engine:
         """Claim the rank, find the lowest version of all blocks, and open the streams. Raises RankTaken."""
         lease = RankLease(self._catalogue, self.model, rank, changed=self._lease_changed, lost=self._fail)
         await lease.claim()
+        if self.model.parts:
+            stop_notes.write(launched_session(), "")
         self.step, is_half_applied = await self._first_step(lease)
         self._lease = lease
         self._positions = Positions(self.model.spec, self.values, lease, self.step if is_half_applied else None)
@@ -811,6 +815,8 @@ class Engine:
             raise self._failure
 
     def _fail(self, error: ParameterServerError) -> None:
+        if isinstance(error, TableFull):
+            stop_notes.write(launched_session(), str(error))
         self._failure = self._failure or error
         self._fail_flight(self._failure)
 

@@ -190,13 +190,18 @@ class Coordinator:
                 self._end(0, "")
         elif kind == "stopping":
             self._order("stop", *fields)
-        elif kind == "failed" and forbids_restart(self._plan.memory):
-            self._end(fields[0], f"{fields[1]}: {TAKEN_OVER}")
-        elif kind == "failed" and self._restarts.exhausted:
-            self._end(fields[0], f"{fields[1]}: restart limit of {self._restarts.limit} reached")
         elif kind == "failed":
+            self._restart_or_end(*fields)
+
+    def _restart_or_end(self, code: int, cause: str, obstacle: str = "") -> None:
+        """Handle a failure. `obstacle` is why the job must not restart, if the failed machine knows a reason."""
+        if obstacle := TAKEN_OVER if forbids_restart(self._plan.memory) else obstacle:
+            self._end(code, f"{cause}: {obstacle}")
+        elif self._restarts.exhausted:
+            self._end(code, f"{cause}: restart limit of {self._restarts.limit} reached")
+        else:
             self._restarts.add()
-            self._order("kill", self._restarts.total, fields[1])
+            self._order("kill", self._restarts.total, cause)
 
     def _start_when_ready(self) -> None:
         self._waiting_since_s = self._waiting_since_s or time.monotonic()

@@ -34,7 +34,7 @@ from paramserver.cli.jobs.launcher.memory import TAKEN_OVER, forbids_restart
 from paramserver.cli.jobs.launcher.plan import JobPlan
 from paramserver.cli.jobs.launcher.restarts import Restarts
 from paramserver.cli.jobs.launcher.workers import READ_BYTES, Worker, how_it_ended
-from paramserver.common import rehearsal
+from paramserver.common import rehearsal, stop_notes
 from paramserver.processes import tree
 
 STOPPING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -199,6 +199,7 @@ class Job:
     def _start(self, local: int) -> None:
         rank, logs = self._plan.rank(local), self._plan.log_folder
         self._finished.forget_wait(local)
+        stop_notes.write(self._plan.session_file(local), "")
         worker = Worker(rank, self._starters[local].start, logs and logs / f"rank{rank}.log", self._outputs)
         self._workers[local] = worker
         for pipe in worker.pipes:
@@ -213,8 +214,8 @@ class Job:
             self._finished.add(local)
         if code == 0 or self.code is not None or local in self._due:
             self._retire(worker, code)
-        elif forbids_restart(plan.memory):
-            self.fail(128 - code if code < 0 else code, f"{how}: {TAKEN_OVER},")
+        elif obstacle := self._restart_obstacle():
+            self.fail(128 - code if code < 0 else code, f"{how}: {obstacle},")
         elif awaited := self._finished.awaited_by(local):
             self._say_once(f"rank {worker.rank} waits for {awaited}; {ADVICE}")
             self.fail(128 - code if code < 0 else code, f"{how}: no restart, because it would wait again,")
@@ -232,6 +233,12 @@ class Job:
                 # still be saving a checkpoint. That happens if the worker was only a wrapper script.
                 if one.kill_at_s is None:
                     one.kill_at_s = now_s if one.warned_s is None else one.warned_s + plan.grace_s
+
+    def _restart_obstacle(self) -> str:
+        """Return why the job must not restart, if a worker of this machine has reported that."""
+        if forbids_restart(self._plan.memory):
+            return TAKEN_OVER
+        return stop_notes.read(map(self._plan.session_file, range(self._plan.workers)))
 
     def _record_exit(self, worker: Worker, code: int) -> None:
         """Tell a rehearsal about an exit that the launcher has not caused."""

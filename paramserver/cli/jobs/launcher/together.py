@@ -88,7 +88,7 @@ class JobTogether(Job):
         how = f"rank {worker.rank} {how_it_ended(code)} after {time.monotonic() - worker.started_s:.1f} s"
         if self._coordinator is not None:  # A `stopping` that has already arrived explains this exit.
             self._coordinator.serve()
-        self._report("failed", 128 - code if code < 0 else code, how)
+        self._report("failed", 128 - code if code < 0 else code, how, self._restart_obstacle())
         self._kill_workers()
 
     def _stop(self, number: signal.Signals) -> None:
