@@ -12,13 +12,15 @@ import paramserver.torch
 from benchmarks.clients.workload import DIM, FIELD_ROWS, FIELDS, RATE, Operation
 
 HIDDEN = 256, 128
+LIMIT: dict[str, Any] = {"max_rows": FIELD_ROWS, "when_full": "drop"}
+"""A table has room for a quarter of the workload's keys."""
 
 
 class DeepFM(torch.nn.Module):
     def __init__(self) -> None:
         super().__init__()
         self.factors, self.weights = (
-            torch.nn.ModuleList(paramserver.torch.Embedding(None, dim, max_rows=FIELD_ROWS) for _ in range(FIELDS))
+            torch.nn.ModuleList(paramserver.torch.Embedding(None, dim, **LIMIT) for _ in range(FIELDS))
             for dim in (DIM, 1)
         )
         first, second = HIDDEN

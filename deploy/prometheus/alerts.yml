@@ -157,8 +157,10 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Table {{ $labels.table }} of model {{ $labels.model }} is full and rejects new keys
-          description: Raise its limit with `paramserver model grow`.
+          summary: Table {{ $labels.table }} of model {{ $labels.model }} is full
+          description: >-
+            Its job has stopped, unless the table has when_full="drop" and loses the gradients of new keys.
+            Raise its limit with `paramserver model grow`, and restart a job that has stopped.
       - alert: ParamserverTableFills
         expr: >-
           sum by (job, model, table) (max by (job, model, table, group) (paramserver_table_rows))

@@ -119,7 +119,7 @@ def main(files: list[Path], seed: int, names: dict[str, str], positions: list[in
     lines = sum(count for count, _, _ in totals.values())
     print(f"result: lines {lines}, items {len(totals)}, differences from one process {wrong}")
     if wrong:
-        sys.exit(f"the files changed during the run, or they have more than {ITEMS_MAX} items")
+        sys.exit("the files changed during the run")
 
 
 if __name__ == "__main__":

@@ -18,6 +18,7 @@ from paramserver.numerics.optimizers import Replace
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.catalogue.state import ModelRecord
+from paramserver.server.shard.machine.commands import ReviseTables
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.rank_values import RECORDS_KEPT
 from paramserver.server.shard.machine.tables.shard import TableShard
@@ -92,7 +93,8 @@ class RescuedModel:
         if len(limits := {limits_of(spec), *(limits_of(one.info.create.spec) for one in self._parts)}) > 1:
             spec = grown(spec, max(limits))  # Only some groups had raised `max_rows`.
             for part in self._parts:
-                part.revise_tables(max(limits))
+                create = part.info.create
+                part.revise_tables(ReviseTables(model=create.model, generation=create.generation, max_rows=max(limits)))
         slots, scalars = tuple(np.zeros(layout.elements, FLOAT) for _ in spec.optimizer.slots), initial_rows(layout)
         for number, (_, private) in self._blocks.items():
             scalars[number] = private.scalars

@@ -150,6 +150,7 @@ def needed(spec: ModelSpec) -> list[str]:
         + [TABLES] * bool(spec.tables)
         + [MANY_RANKS] * (spec.ranks > RANKS_DEFAULT)
         + [NAMED_TABLES] * any(table.members for table in spec.tables)
+        + [FULL_TABLES] * any(table.drops for table in spec.tables)
         + [HISTORY] * spec.needs_history
         + [SHIFTED_TABLES] * any(table.shift for table in spec.tables)
     )

@@ -33,7 +33,7 @@ def client(cluster):
 def test_a_table_grows_while_it_trains_and_when_it_is_loaded(cluster, client, tmp_path):
     """`model grow` and the `max_rows` option of a load both raise the limit. Existing rows stay, and new keys fit."""
     twice = KEYS.repeat(2)
-    with client.model("growing", tables=tables(100, admit_after=2), rank=0) as model:
+    with client.model("growing", tables=tables(100, admit_after=2, when_full="drop"), rank=0) as model:
         small = step(model, twice)
         path = model.save(tmp_path / "small.npz").path
         grown = cluster.command("model", "grow", "growing", "--max-rows", "ids=50000", "--json")

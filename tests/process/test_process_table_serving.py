@@ -213,7 +213,8 @@ def test_status_metrics_and_dashboard_count_each_row_once(cluster, client):
     """Three steps admit, filter, evict and reject known keys. Every view reports the counts without adding up
     replicas.
     """
-    tables = {"ids": table(max_rows=1000, admit_after=2, expire_after_steps=1), "few": table(max_rows=5, buckets=1)}
+    few = table(max_rows=5, buckets=1, when_full="drop")
+    tables = {"ids": table(max_rows=1000, admit_after=2, expire_after_steps=1), "few": few}
     model = opened(client, "counted", tables=tables)
     for keys in ([*range(100), *range(60)], [*range(100, 130)] * 2, [*range(100, 130)]):
         model.push_pull(ONES, rows=ones(keys) | {"few": ones(range(7))["ids"]}).result()

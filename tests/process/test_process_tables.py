@@ -99,7 +99,7 @@ def test_initial_rows_are_validated_and_loaded_once(client):
 
 def test_a_full_table_raises_an_alarm_and_keeps_training(cluster, client):
     """A three-row table receives ten keys and trains three. `status` shows an alarm until the model is deleted."""
-    model = opened(client, "full", tables={"ids": table(max_rows=3, buckets=1, init_scale=0.0)})
+    model = opened(client, "full", tables={"ids": table(max_rows=3, buckets=1, init_scale=0.0, when_full="drop")})
     keys = np.arange(10)
     for _ in range(2):
         model.push_pull(ONES, rows=ones(keys)).result()

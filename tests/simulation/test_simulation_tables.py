@@ -52,6 +52,10 @@ def test_tables_grow_while_they_are_trained_and_pinned() -> None:
     run_until(run, "parts grown after a step")
 
 
+def test_a_step_that_does_not_fit_is_applied_after_its_table_has_grown() -> None:
+    run_until(run, "steps rejected by a full table")
+
+
 def test_rows_are_clipped_by_global_gradient_norm() -> None:
     run_until(run, "parts clipped")
 

@@ -19,7 +19,7 @@ from paramserver.worker.tables.names import full_name, is_unnamed, places, with_
 
 log = logging.getLogger("paramserver")
 
-_SETTINGS = ("admit_after", "expire_after_steps")
+_SETTINGS = ("admit_after", "expire_after_steps", "when_full")
 _RESIZABLE = (Mode.FIXED, Mode.SSP, Mode.ASP)
 _FROZEN = sgd(0.0)
 """The optimizer of a table that the script has frozen, and so names no optimizer for."""
@@ -33,8 +33,8 @@ class Change:
     """One migration of an existing model, which keeps everything that the change does not name.
 
     The model records its changes and applies each only once, so they can stay in the script. Passing any change also
-    lets the script add tables and tensors, and set another `admit_after`, `expire_after_steps` or hyperparameter of a
-    table's optimizer.
+    lets the script add tables and tensors, and set another `admit_after`, `expire_after_steps`, `when_full` or
+    hyperparameter of a table's optimizer.
 
     Attributes:
         rename: The new name of each renamed table, by its old name.
@@ -137,7 +137,7 @@ def differs(found: ModelSpec, asked: ModelSpec) -> bool:
     """Return whether the models differ in tables, tensors or settings that a change can alter, and in nothing else."""
     shapes = [
         {one.name: one.shape for one in spec.tensors}
-        | {one.name: (one.dim, one.admit_after, one.expire_after_steps) for one in spec.tables}
+        | {one.name: (one.dim, one.admit_after, one.expire_after_steps, one.when_full) for one in spec.tables}
         for spec in (found, asked)
     ]
     there = {one.name: one for one in found.tables}

@@ -17,6 +17,7 @@ A file uses a newer format version only if it needs that version's feature:
 - Version 7 adds the members of tables.
 - Version 8 has a history of changes that a reader must not ignore.
 - Version 9 lists the blocks whose row has the optimizer's scalars once per tensor, because pushes omitted some tensors.
+  It also adds the tables' `when_full`.
 
 `unpacked` is the inverse of `packed`. It checks everything against the spec and the digests before it returns, and
 raises only CheckpointError. File formats are handled in `files.py`.
@@ -185,6 +186,8 @@ def packed(checkpoint: Checkpoint) -> tuple[Arrays, str]:
         text |= {"version": version, "table_updates": [table.updates for table in checkpoint.tables]}
     if checkpoint.spec.needs_history:
         text["version"] = 8
+    if any(table.drops for table in checkpoint.spec.tables):
+        text["version"] = 9
     if checkpoint.per_tensor:
         text |= {"version": 9, "per_tensor": [list(run) for run in checkpoint.per_tensor]}
     if checkpoint.part_clocks:

@@ -284,13 +284,14 @@ def _described(model: Description, pushes: int | None = None) -> str:
     if len(spec.tensors) > TENSORS_SHOWN:
         lines.append(f"and {len(spec.tensors) - TENSORS_SHOWN} more; --json lists all")
     if spec.tables:
-        head = ("table", "dim", "admit after", "expire after", "optimizer")
+        head = ("table", "dim", "admit after", "expire after", "when full", "optimizer")
         rows = [
             (
                 escape(one.name),
                 str(one.dim),
                 str(one.admit_after),
                 str(one.expire_after_steps or "-"),
+                one.when_full,
                 str(one.optimizer),
             )
             for table in spec.tables

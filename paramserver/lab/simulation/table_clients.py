@@ -26,14 +26,17 @@ from paramserver.numerics.tables.keys import Hashes
 from paramserver.numerics.types import Flat
 from paramserver.wire.frames import PushKind
 from paramserver.worker.checkpoint.save import Saver
-from paramserver.worker.cluster.catalogue import Description
-from paramserver.worker.errors import FailedPrecondition, Gone
+from paramserver.worker.cluster.catalogue import Catalogue, Description
+from paramserver.worker.cluster.discovery import Cluster, WatchStreams
+from paramserver.worker.cluster.routing import Routes
+from paramserver.worker.errors import FailedPrecondition, Gone, TableFull
 from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.flight import StepInFlight
 from paramserver.worker.tables.gradient import Payloads, summed_rows
 from paramserver.worker.tables.lookup import LookupResult, RowReader
+from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.retry import Budget
 from paramserver.worker.types.consistency import ANY, LINEARIZABLE
 from paramserver.worker.types.tensors import Tensors
@@ -59,6 +62,20 @@ async def checked_lookup(
 
 class TableWorker(SimulatedWorker):
     """A worker that wraps the engine's methods so that the inherited training loop also looks up and pushes rows."""
+
+    async def _open_and_train(
+        self, network: Network, cluster: Cluster, routes: Routes, watchers: WatchStreams, catalogue: Catalogue
+    ) -> None:
+        """Whenever the wide table is full, raise its limit a little and open the model again."""
+        while True:
+            try:
+                await super()._open_and_train(network, cluster, routes, watchers, catalogue)
+            except TableFull:
+                self.training = False
+                self._system.cluster.counts["steps rejected by a full table"] += 1
+                spec = (await catalogue.create(self._system.training.spec)).spec
+                wide, narrow = limits_of(spec)
+                await catalogue.create(grown(spec, (wide + wide // 4, narrow)))
 
     async def _train(self, engine: Engine, tensors: Tensors, course: Course) -> None:
         self._tables = cast(TableSystem, self._system).tables
@@ -90,7 +107,12 @@ class TableWorker(SimulatedWorker):
         await self._look_up(engine, engine.step)
         reading = asyncio.create_task(self._read_rows(engine, course), name=f"lookups of {self.name}")
         reading.add_done_callback(self._ended)
-        await super()._train(engine, tensors, course)
+        try:
+            await super()._train(engine, tensors, course)
+        except TableFull:
+            reading.remove_done_callback(self._ended)
+            reading.cancel()
+            raise
 
     def _payloads(self, model: Description, step: int) -> Sequence[Payloads]:
         given = zip(model.spec.tables, self._tables.given(self.rank, step), strict=True)

@@ -13,6 +13,7 @@ from typing import TypeAlias
 
 import numpy as np
 
+from paramserver.consensus.simulation.errors import Violated
 from paramserver.lab.simulation.reference import Array, tree_sum
 from paramserver.numerics.tables.keys import HASH, Hashes, Keys, hashed, initial_rows
 from paramserver.numerics.tables.optimizers import rule_of, updated
@@ -87,6 +88,8 @@ class ReferenceTable:
             return None
         del self._occurrences[hash_]
         if sum(self.bucket_of(other) == self.bucket_of(hash_) for other in rows) >= spec.bucket_rows:
+            if not spec.drops:
+                raise Violated(f"table {spec.name!r} applied a step whose keys do not fit (T14 full-tables)")
             self.counts["keys rejected by a full table"] += 1
             return None
         row = np.zeros(spec.width, np.float32)

@@ -23,7 +23,7 @@ from paramserver.numerics.norms import norm_of
 from paramserver.numerics.optimizers import adagrad, adam, sgd
 from paramserver.numerics.tables.keys import Hashes, Keys, cut, distinct
 from paramserver.numerics.tables.optimizers import RowOptimizer, ftrl, rowwise_adagrad
-from paramserver.numerics.tables.spec import TableSpec
+from paramserver.numerics.tables.spec import DROP, TableSpec
 from paramserver.server.shard.machine.tables.shard import TableShard
 
 KEYS: Keys = np.array([*range(-60, 60), -(2**63), 2**63 - 1])
@@ -32,8 +32,8 @@ HASHES = distinct(KEYS).hashes
 
 
 def draw_tables(source: random.Random) -> tuple[TableSpec, ...]:
-    """Return two random tables. The wide table's updates span several log entries. The narrow table admits a key only
-    on its second occurrence, and reaches its row limit.
+    """Return two random tables. The wide table's updates span several log entries. It may be too small, and must then
+    grow. The narrow table admits a key only on its second occurrence, and drops the keys that do not fit.
     """
     optimizers: list[RowOptimizer] = [sgd(0.1), adagrad(0.1), adam(0.01), rowwise_adagrad(0.1), ftrl(0.5, l1=0.01)]
     wide = TableSpec(
@@ -46,7 +46,8 @@ def draw_tables(source: random.Random) -> tuple[TableSpec, ...]:
     narrow = TableSpec(
         3, source.choice(optimizers), 20, admit_after=2, expire_after_steps=4, buckets=source.choice((1, 2))
     )
-    return wide.named("wide"), narrow.named("narrow")
+    wide = replace(wide, max_rows=source.choice((1000, 1000, 120 // wide.buckets)))
+    return wide.named("wide"), replace(narrow, when_full=DROP).named("narrow")
 
 
 class TableRun:

@@ -40,6 +40,8 @@ ADMIT_AFTER_MAX = 255
 """The upper limit of `admit_after`. Occurrences are counted in one byte."""
 EXPIRE_AFTER_MAX = 1 << 48
 SHIFT_MAX = 255
+RAISE, DROP = "raise", "drop"
+"""The values of `when_full`."""
 SEED_MAX = (1 << 64) - 1
 COUNTERS_PER_BLOCK = 64
 """The admission filter is divided into blocks of this many bytes. Each key is counted within a single block."""
@@ -80,6 +82,12 @@ class TableSpec:
     """The index of the part that stores bucket 0. The servers choose it, and it does not affect any result."""
     members: tuple[Member, ...] = field(default=(), repr=False)
     """The tables that share this table's storage (T6 shared-tables). A single member only defines initial values."""
+    when_full: str = RAISE
+    """Whether a step whose new keys do not fit fails, or drops their gradients (T14 full-tables)."""
+
+    @property
+    def drops(self) -> bool:
+        return self.when_full == DROP
 
     @property
     def shared(self) -> bool:
@@ -124,6 +132,8 @@ class TableSpec:
             yield Problem("buckets", f"a power of two from 1 to {BUCKETS_MAX}", repr(self.buckets))
         if type(self.init_scale) is not float or not 0.0 <= float32(self.init_scale) < math.inf:
             yield Problem("init_scale", "a finite number >= 0", repr(self.init_scale))
+        if type(self.when_full) is not str or self.when_full not in (RAISE, DROP):
+            yield Problem("when_full", f"{RAISE!r} or {DROP!r}", repr(self.when_full))
         for one in self.members:
             own = TableSpec(1, self.optimizer, one.max_rows, init_scale=one.init_scale, seed=one.seed, name=one.name)
             yield from own.validate("members")
@@ -141,6 +151,8 @@ class TableSpec:
         found["members"] = [one if one.behind else one[:-1] for one in self.members]
         if not self.members:
             del found["members"]
+        if not self.drops:  # Older releases reject a key that they do not know.
+            del found["when_full"]
         found["optimizer"] = {"kind": self.optimizer.kind, **self.optimizer.numbers()}
         return json.dumps(found, sort_keys=True, separators=(",", ":"))
 
@@ -228,6 +240,7 @@ def described(
     init_scale: float = 0.01,
     seed: int | None = None,
     buckets: int | None = None,
+    when_full: str = RAISE,
 ) -> TableSpec:
     """Build a spec from the arguments of `paramserver.table`, without validating it."""
     max_rows = _integer(max_rows)
@@ -236,9 +249,8 @@ def described(
     if isinstance(init_scale, numbers.Real) and not isinstance(init_scale, bool):
         init_scale = float32(float(init_scale))
     expiry = 0 if expire_after_steps is None else _integer(expire_after_steps)
-    return TableSpec(
-        _integer(dim), optimizer, max_rows, _integer(admit_after), expiry, init_scale, _integer(seed), _integer(buckets)
-    )
+    dim, admit_after, seed, buckets = map(_integer, (dim, admit_after, seed, buckets))
+    return TableSpec(dim, optimizer, max_rows, admit_after, expiry, init_scale, seed, buckets, when_full=when_full)
 
 
 def default_buckets(max_rows: int) -> int:

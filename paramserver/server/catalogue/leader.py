@@ -73,7 +73,7 @@ from paramserver.server.catalogue.sessions import CommandResult, NotApplied, Ses
 from paramserver.server.catalogue.state import AccessToken, ModelId, ModelRecord, NodeRecord, SessionId
 from paramserver.server.catalogue.tokens.records import RevokeToken
 from paramserver.server.defaults import LEASE_MS
-from paramserver.server.features import DRAINS, REVISED_TABLES
+from paramserver.server.features import DRAINS, FULL_TABLES, REVISED_TABLES
 from paramserver.wire.protos import RankView
 
 log = logging.getLogger(__name__)
@@ -221,6 +221,7 @@ class CatalogueLeader:
             self._report,
             lambda: self._machine.leaving,
             lambda: not self.lacking(REVISED_TABLES),
+            lambda: not self.lacking(FULL_TABLES),
         )
         self._leases.leading(self._machine.models, self._now_ms())
         tasks = [

@@ -6,7 +6,7 @@ these decisions to the data groups.
 Invariants:
 - A command with a session takes effect at most once.
 - Ids, view numbers and epochs only increase.
-- A model's spec never changes, except that `max_rows` can increase.
+- A model's spec never changes, except that `max_rows` can increase and `when_full` can become "drop".
 - A model is *opened* for training when it has all its initial values. After that, it accepts no more of them.
 - Only a new cluster can be closed.
 - The machine is deterministic. It reads no clock, and a lease ends only through a command.
@@ -381,7 +381,7 @@ class CatalogueMachine:
         if isinstance(model, CommandResult):
             return model
         try:
-            changed = replace(model, spec=grown(model.spec, command.max_rows))
+            changed = replace(model, spec=grown(model.spec, command.max_rows, command.dropping))
         except ValueError as error:
             return refusal(Reason.INVALID, str(error))
         self._specs_bytes += _spec_bytes(changed) - _spec_bytes(model)

@@ -20,7 +20,7 @@ from typing import TypeAlias, TypeVar
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId
-from paramserver.model.table_limits import limits_of
+from paramserver.model.table_limits import dropping_of, limits_of
 from paramserver.server.catalogue.commands import PinAdvanced, RateAdvanced, ShardCreated, ShardDeleted
 from paramserver.server.catalogue.slots import ModelSlots
 from paramserver.server.catalogue.state import DeletedModel, ModelId, ModelRecord, PinStage, RateStage
@@ -103,6 +103,9 @@ class Confirmed:
     unpinned: int = 0
     max_rows: tuple[int, ...] = ()
     """The row limits in the last `ReviseTables` command."""
+    dropping: tuple[int, ...] = ()
+    checks_room: bool = False
+    """This and `dropping` are the other fields of that command."""
     trouble: str = ""
     """Why the last attempt failed."""
 
@@ -117,9 +120,13 @@ class ShardReconciler:
         report: Callable[[Report], Awaitable[None]],
         leaving: Callable[[], Mapping[ModelId, DeletedModel]] = dict,
         can_revise: Callable[[], bool] = lambda: True,
+        can_check_room: Callable[[], bool] = lambda: True,
     ) -> None:
-        """`can_revise` returns whether every node supports `ReviseTables`."""
+        """`can_revise` returns whether every node supports `ReviseTables`, and `can_check_room` its `checks_room`."""
         self._can_revise = can_revise
+        self._can_check_room = can_check_room
+        self._checks_room = False
+        """The result of `can_check_room` at the last call of `poke_all`."""
         self._leaving = leaving
         self._models = models
         self._execute = execute
@@ -153,6 +160,9 @@ class ShardReconciler:
         changed: deque[ModelId] = deque()
         models, leaving = self._models(), self._leaving()
         (models_before, leaving_before), self._seen = self._seen, (models, leaving)
+        checked_before, self._checks_room = self._checks_room, self._can_check_room()
+        if self._checks_room and not checked_before:  # Running jobs must stop losing keys when an upgrade ends.
+            changed.extend(model for model, decided in models.items() if decided.spec.tables)
         if models is not models_before:
             changed.extend(model for model, decided in models.items() if models_before.get(model) is not decided)
         if leaving is not leaving_before:
@@ -291,8 +301,8 @@ class ShardReconciler:
                 part=model.shards.index(shard) if model.spec.tables else 0,
                 parts=len(model.shards) if model.spec.tables else 0,
             )
-        if confirmed.max_rows != (limits := limits_of(model.spec)) and self._can_revise():
-            return ReviseTables(model=number, generation=generation, max_rows=limits)
+        if (revision := self._revision(model, confirmed)) is not None:
+            return revision
         if model.open and not confirmed.opened:
             command = OpenShard(model=number, generation=generation, epoch=model.initialization.epoch)
             return None if self._awaits_predecessor(model) else command
@@ -315,6 +325,27 @@ class ShardReconciler:
         if pin is not None and pin.stage is PinStage.ENDED and confirmed.unpinned < pin.number:
             return UnpinShard(model=number, generation=generation, number=pin.number)
         return None
+
+    def _revision(self, model: ModelRecord, confirmed: Confirmed) -> ReviseTables | None:
+        """Return the command for the rules and limits of the model's tables, unless the group has confirmed them."""
+        if not model.spec.tables:
+            return None
+        max_rows, dropping = limits_of(model.spec), dropping_of(model.spec)
+        checks_room = confirmed.checks_room or self._can_check_room()
+        is_confirmed = (confirmed.max_rows, confirmed.dropping, confirmed.checks_room) == (
+            max_rows,
+            dropping,
+            checks_room,
+        )
+        if is_confirmed or not self._can_revise():
+            return None
+        return ReviseTables(
+            model=model.model,
+            generation=model.generation,
+            max_rows=max_rows,
+            dropping=dropping,
+            checks_room=checks_room,
+        )
 
     def _awaits_predecessor(self, model: ModelRecord) -> bool:
         """Return whether a group may still serve an earlier model of the same name (M4 one-model-per-name).
@@ -346,8 +377,8 @@ class ShardReconciler:
                 case CreateShard():
                     await self._report(ShardCreated(command.model, command.generation, group))
                     confirmed.created = True
-                case ReviseTables(max_rows=max_rows):
-                    confirmed.max_rows = max_rows
+                case ReviseTables(max_rows=max_rows, dropping=dropping, checks_room=checks_room):
+                    confirmed.max_rows, confirmed.dropping, confirmed.checks_room = max_rows, dropping, checks_room
                 case OpenShard():
                     confirmed.opened = True
                 case SetView(view=view):

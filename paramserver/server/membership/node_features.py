@@ -18,6 +18,7 @@ from paramserver.server.features import (
     CHOSEN_GROUPS,
     CLOSED_CLUSTERS,
     FENCED_EDITS,
+    FULL_TABLES,
     GROUPS,
     LOCKS,
     NAMED_TABLES,
@@ -109,6 +110,7 @@ class NodeFeatures:
             names.add(CLOSED_CLUSTERS)
         names |= {REVISED_TABLES for shard in shards if shard.info.create.revised}
         names |= {OMITTED for shard in shards if shard.info.create.omits}
+        names |= {FULL_TABLES for shard in shards if shard.info.create.checks_room}
         names |= {NAMED_TABLES for shard in shards if shard.info.create.edits}
         names |= {FENCED_EDITS for shard in shards if isinstance(shard, TableShard) and shard.edits.fences}
         names |= {TABLE_UNDO for shard in shards if isinstance(shard, TableShard) and shard.undo_in_snapshot}

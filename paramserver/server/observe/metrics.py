@@ -321,7 +321,9 @@ def _tables(groups: Iterable[pb.GroupState]) -> Iterator[Metric]:
 
     yield _gauge("table_rows", "Rows in this group's part of the table.", of("rows"), labels)
     yield _gauge("table_memory_bytes", "Memory that this replica uses for the part.", of("memory_bytes"), labels)
-    yield _gauge("table_full", "1 if this group's part is full and has rejected new keys.", of("full"), labels)
+    yield _gauge(
+        "table_full", "1 if this group's part is full, and has failed a step or dropped new keys.", of("full"), labels
+    )
     limits = {key[:2]: one.max_rows for key, one in parts.items()}
     yield _gauge("table_max_rows", "The max_rows of the whole table.", limits, labels[:2])
     yield _counter("table_admissions", "Rows that were created or loaded.", labels, of("admitted"))

@@ -1,5 +1,7 @@
 """Full tables and dropped initial rows."""
 
+from functools import partial
+
 import numpy as np
 import pytest
 
@@ -12,24 +14,24 @@ from tests.process.table_limits_helpers import KEYS, step, tables
 @pytest.mark.rotating(1)
 def test_full_table_warns_once_and_grows_when_reopened_larger(client, caplog, options):
     """A table keeps 100 of 300 keys. Reopening it with a higher `max_rows` admits the rest, and it never shrinks."""
-    name = f"full-{len(options)}"
-    with client.model(name, tables=tables(100), rank=0, **options) as model:
+    name, dropping = f"full-{len(options)}", partial(tables, when_full="drop")
+    with client.model(name, tables=dropping(100), rank=0, **options) as model:
         step(model)
         assert np.count_nonzero(step(model)) == 100
     for max_rows in (100_000, 100):
-        client.model(name, tables=tables(max_rows), **options).close()
-    with client.model(name, tables=tables(100), rank=0, **options) as model:
+        client.model(name, tables=dropping(max_rows), **options).close()
+    with client.model(name, tables=dropping(100), rank=0, **options) as model:
         assert (model.step, model.spec.tables[0].max_rows) == (2, 100_000)
         assert sorted(step(model)) == [-3] * 100 + [-1] * 200
     assert caplog.text.count(f"table 'ids' of model '{name}' is full (max_rows=100)") == 1
     with pytest.raises(errors.SpecMismatch, match="admit_after"):
-        client.model(name, tables=tables(200_000, admit_after=2), **options)
+        client.model(name, tables=dropping(200_000, admit_after=2), **options)
     assert client.describe(name).spec.tables[0].max_rows == 100_000
 
 
 def test_a_table_that_is_full_only_within_a_step_warns(client, caplog):
     """New keys overflow the table in the step in which the old rows expire. The client still logs a warning."""
-    with client.model("expiring", tables=tables(100, expire_after_steps=1), rank=0) as model:
+    with client.model("expiring", tables=tables(100, expire_after_steps=1, when_full="drop"), rank=0) as model:
         step(model, KEYS[:90])
         step(model, KEYS[100:200])
     assert "'expiring' is full" in caplog.text

@@ -18,7 +18,7 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId
 from paramserver.model.replacement import Replacement
 from paramserver.model.spec import Mode, ModelSpec
-from paramserver.model.table_limits import grown, limits_of, with_limits_of
+from paramserver.model.table_limits import dropping_of, grown, limits_of, with_limits_of
 from paramserver.model.versions import whole_name
 from paramserver.server.catalogue.commands import (
     ClaimInitialization,
@@ -41,12 +41,13 @@ from paramserver.server.catalogue.models.table_shifts import even_shifts, with_s
 from paramserver.server.catalogue.placement.observations import Survey
 from paramserver.server.catalogue.publishing.holds import Holds
 from paramserver.server.catalogue.ranks.leases import LeaseKey
-from paramserver.server.catalogue.reconciler import ShardReconciler
+from paramserver.server.catalogue.reconciler import Confirmed, ShardReconciler
 from paramserver.server.catalogue.sessions import CommandResult, NotApplied, SessionProof
 from paramserver.server.catalogue.state import ModelId, ModelRecord, SessionId
 from paramserver.server.features import (
     CHOSEN_GROUPS,
     DISCARD,
+    FULL_TABLES,
     GUARDED_LOADS,
     HISTORY,
     NAMED_TABLES,
@@ -122,6 +123,7 @@ class Lifecycle:
         reconciler = self._leader.require_leadership().reconciler
         refuse_problems(spec.validate())
         spec = replace(spec, name=self._machine.known_as(spec.name))
+        self._refuse_unexpected_drops(spec, loads=False)
         spec = await self._grow_existing(caller, spec)
         existing = self._machine.named(spec.name)
         if existing is not None and existing.spec != spec:
@@ -193,6 +195,7 @@ class Lifecycle:
             # Another spec is reported as such. The upload of a published version replaces nothing.
             if before and with_limits_of(before.spec, spec) == before.spec and spec.mode is not Mode.PUBLISHED:
                 await self._check_replaceable(caller, before, replacement)
+            self._refuse_unexpected_drops(spec, loads=True)
             spec = replace(await self._grow_existing(caller, spec), history=spec.history)
         spec = self._storable(spec)
         rule = self._rule(spec, stripes=stripes)
@@ -252,26 +255,44 @@ class Lifecycle:
             ) from None
         await reconciler.until_gone(model)
 
+    def _refuse_unexpected_drops(self, spec: ModelSpec, *, loads: bool) -> None:
+        """Raise `Refusal` if a table would drop new keys although the caller has not chosen that.
+
+        A script must declare each table that drops keys. A checkpoint must not make an existing table drop them.
+        """
+        found = self._machine.named(spec.name) if spec.tables else None
+        if found is not None and with_limits_of(found.spec, spec) == found.spec:
+            present, asked = set(dropping_of(found.spec)), set(dropping_of(spec))
+            if asked - present if loads else present - asked:
+                raise mismatch(found.spec, spec)
+
     async def _grow_existing(self, caller: SessionProof, spec: ModelSpec) -> ModelSpec:
         """Increase the row limits of an existing model, if it is open and differs from `spec` only in those limits.
 
-        Returns that model's updated spec, or `spec` if there is no such model. Limits are never lowered.
+        Returns that model's updated spec, or `spec` if there is no such model. Limits are never lowered. A table also
+        adopts `when_full="drop"`.
         """
         found = self._machine.named(spec.name) if spec.tables else None
         if found is None or not found.open or with_limits_of(found.spec, spec) != found.spec:
             return spec
-        wanted = grown(found.spec, limits_of(spec))
+        wanted = grown(found.spec, limits_of(spec), dropping_of(spec))
         if wanted != found.spec and not self._leader.answered(caller):
             if lacking := nodes_without(REVISED_TABLES, self._leader.lacking):
                 hint = f"upgrade or start {lacking} with this server's version to raise max_rows"
                 raise mismatch(found.spec, wanted, hint)
-            await self._memory.check(wanted, found.shards, grows=True)
+            if dropping := dropping_of(wanted):
+                require(FULL_TABLES, self._leader.lacking, 'when_full="drop"')
+            if (max_rows := limits_of(wanted)) != limits_of(found.spec):
+                await self._memory.check(wanted, found.shards, grows=True)
             await self._leader.commit(
-                ReviseTables(model=found.model, generation=found.generation, max_rows=limits_of(wanted))
+                ReviseTables(model=found.model, generation=found.generation, max_rows=max_rows, dropping=dropping)
             )
-            await self._leader.require_leadership().reconciler.everywhere(
-                found.model, lambda group: group.max_rows == limits_of(self._leader.describe(model=found.model).spec)
-            )
+
+            def is_revised(group: Confirmed) -> bool:
+                now = self._leader.describe(model=found.model).spec
+                return (group.max_rows, group.dropping) == (limits_of(now), dropping_of(now))
+
+            await self._leader.require_leadership().reconciler.everywhere(found.model, is_revised)
         return self._leader.describe(model=found.model).spec
 
     def _storable(self, spec: ModelSpec) -> ModelSpec:

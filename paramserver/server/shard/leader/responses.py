@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.numerics.codecs import Codec
 from paramserver.server.shard.leader.block_sum import BlockSum
@@ -16,7 +17,7 @@ from paramserver.server.shard.leader.proposer import SUM_THREAD, AggregatorHost
 from paramserver.server.shard.leader.streams import RankStream, StreamState
 from paramserver.server.shard.machine.encodings import EncodedBlock
 from paramserver.server.shard.machine.info import ShardInfo
-from paramserver.server.shard.machine.results import Updated
+from paramserver.server.shard.machine.results import RejectedRows, Updated
 from paramserver.server.shard.machine.state import BlockVersion, Shard
 from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame
 
@@ -157,6 +158,10 @@ class PushResponder:
             received=str(frame.block),
             hint="every rank sends the blocks of a step in ascending order",
         )
+
+
+def table_full(result: RejectedRows) -> Refusal:
+    return Refusal(Reason.CONFLICT, result.message, condition=Condition.TABLE_FULL, field="max_rows", hint=result.hint)
 
 
 def view_changed(number: int) -> Refusal:

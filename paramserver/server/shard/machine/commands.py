@@ -219,6 +219,8 @@ class CreateShard:
     stride: int = 0
     edits: Edits | None = None
     """Like `revised`, this is set only in the state."""
+    checks_room: bool = False
+    """True after a `ReviseTables` with this field. It is set only in the state."""
     omits: bool = field(default=False, compare=False)
     """True once the shard depends on `features.OMITTED`. This too is set only in the state."""
 
@@ -247,6 +249,10 @@ class ReviseTables:
     model: int
     generation: int
     max_rows: tuple[int, ...]
+    dropping: tuple[int, ...] = ()
+    """The positions of the tables that get `when_full="drop"`."""
+    checks_room: bool = False
+    """Whether the other tables reject an update that does not fit, from this entry onward (T14 full-tables)."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

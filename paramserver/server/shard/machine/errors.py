@@ -2,6 +2,7 @@
 
     ShardError
     ├── MalformedCommand       a log entry cannot be decoded; it is rejected, and later entries are still applied
+    ├── NoRoom                 the new keys of an update do not fit into a table; the update is rejected
     └── ShardSnapshotCorrupt   a snapshot cannot be decoded, or its blocks do not match their digests
 
 Errors for clients are `common.errors.Refusal`. A broken invariant raises `consensus.core.errors.InvariantViolated`.
@@ -18,6 +19,14 @@ class ShardError(Exception):
 
 class MalformedCommand(ShardError):
     """The bytes are not a valid command, or they use a newer format."""
+
+
+class NoRoom(ShardError):
+    """A table has no room for the new keys of an update. `table` is its position, and `rows` a limit that suffices."""
+
+    def __init__(self, table: int, rows: int) -> None:
+        super().__init__(table, rows)
+        self.table, self.rows = table, rows
 
 
 class ShardSnapshotCorrupt(ShardError, storage.SnapshotDamaged):

@@ -53,6 +53,8 @@ class RejectReason(StrEnum):
     number. The command's number does not fit. Either the command is a rate change and no hold has that number, or the
     command is a hold or pin that a higher number has superseded.
     """
+    TABLE_FULL = "TABLE_FULL"
+    """The update's new keys do not fit into a table. The same update is accepted once the table has room."""
     TOO_MANY = "TOO_MANY"
     SPEC = "SPEC"
     MALFORMED = "MALFORMED"
@@ -114,6 +116,14 @@ class Rejected:
     step: int = 0
     view: int = 0
     version: int = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RejectedRows(Rejected):
+    """The result with the reason TABLE_FULL. `contributors` comes from the command, and `hint` is for its workers."""
+
+    contributors: int
+    hint: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -63,7 +63,8 @@ from paramserver.wire.records import Record
 
 MAGIC_11 = b"PSSHARD\x0b"
 """Format 11 is written once a model without parameter groups has omitted a tensor. A block can then have scalars per
-tensor, so a pinned version has its own u32 count of scalars.
+tensor, so a pinned version has its own u32 count of scalars. It is also written once a shard rejects the updates that
+do not fit into its tables, which older servers would apply.
 """
 MAGIC_10 = b"PSSHARD\x0a"
 """Format 10 adds the record that undoes each table's last step. It is written only if every node can read it."""
@@ -123,7 +124,7 @@ def dump(
     magic = MAGIC_8 if any(shard.info.create.revised for shard in shards) else magic
     magic = MAGIC_9 if any(shard.info.create.edits for shard in shards) else magic
     magic = MAGIC_10 if with_undo and any(shard.info.create.parts for shard in shards) else magic
-    magic = MAGIC_11 if any(shard.info.create.omits for shard in shards) else magic
+    magic = MAGIC_11 if any(shard.info.create.omits or shard.info.create.checks_room for shard in shards) else magic
 
     def chunks() -> Iterator[Chunk]:
         gone = pb.ShardsDeleted(settled=deleted.settled, models=sorted(deleted.models)).SerializeToString()

@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Iterable, Iterator
 
 from paramserver.server.shard.machine.state import Shard
+from paramserver.server.shard.machine.tables.alarms import is_full
 from paramserver.server.shard.machine.tables.shard import TableShard
 from paramserver.v1 import paramserver_pb2 as pb
 
@@ -34,7 +35,7 @@ def _states(shard: TableShard) -> Iterator[pb.TableState]:
             evicted=counters.evicted,
             rejected=counters.rejected,
             filtered=counters.filtered,
-            full=store.turns_keys_away,
+            full=is_full(create, store),
             other_parts=create.parts - 1,
             members=[
                 pb.MemberState(table=one.name, max_rows=one.max_rows, rows=rows)

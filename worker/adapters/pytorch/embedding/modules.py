@@ -493,8 +493,8 @@ class Embedding(TableModule, torch.nn.Embedding):  # type: ignore[misc, unused-i
                 toward `max_rows`.
             max_norm: Not supported.
             sparse: Ignored. An optimizer always updates only the rows that have a gradient.
-            **table: `max_rows`, `optimizer`, `admit_after`, `expire_after_steps`, `init_scale`, `seed` and `buckets`,
-                as for `paramserver.table`. By default the table uses the optimizer of its parameter group.
+            **table: `max_rows`, `optimizer`, `admit_after`, `expire_after_steps`, `init_scale`, `seed`, `buckets` and
+                `when_full`, as for `paramserver.table`. By default the table uses the optimizer of its parameter group.
 
         Raises:
             InvalidArgument: An argument is invalid or not supported.

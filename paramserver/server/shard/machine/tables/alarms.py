@@ -1,7 +1,8 @@
-"""Builds the alarms and worker warnings about tables that drop gradients, and models that have overflowed."""
+"""Builds the alarms and worker warnings about full tables, and models that have overflowed."""
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterable, Iterator
 
 import numpy as np
@@ -9,6 +10,9 @@ import numpy as np
 from paramserver.common.listing import listed
 from paramserver.model.spec import ModelSpec, NonFinite
 from paramserver.numerics.tables.keys import member_numbers, unhashed
+from paramserver.numerics.tables.spec import ROWS_MAX
+from paramserver.server.shard.machine.commands import CreateShard
+from paramserver.server.shard.machine.errors import NoRoom
 from paramserver.server.shard.machine.overflow import dense_alarm, rows_alarm
 from paramserver.server.shard.machine.state import Shard
 from paramserver.server.shard.machine.tables.store.row_store import RowStore
@@ -17,9 +21,31 @@ _RAISE = "raise max_rows, in the script or with `paramserver model grow`"
 
 
 def full_tables(shards: Iterable[Shard]) -> Iterable[str]:
-    """Return one alarm per table that is full in one of these shards and has rejected new keys."""
-    stores = ((shard.info.create.spec.name, store) for shard in shards for store in getattr(shard, "stores", ()))
-    return dict.fromkeys(_full(model, store) for model, store in stores if store.turns_keys_away)
+    """Return one alarm per table that is full in one of these shards and has rejected a step or dropped new keys."""
+    stores = ((shard.info.create, store) for shard in shards for store in getattr(shard, "stores", ()))
+    return dict.fromkeys(_full(create, store) for create, store in stores if is_full(create, store))
+
+
+def is_full(create: CreateShard, store: RowStore) -> bool:
+    return store.turns_keys_away if drops_keys(create, store) else store.stops_training
+
+
+def drops_keys(create: CreateShard, store: RowStore) -> bool:
+    """Return whether the table drops the keys that do not fit, instead of rejecting their step (T14 full-tables)."""
+    return store.spec.drops or not create.checks_room
+
+
+def no_room(spec: ModelSpec, error: NoRoom, step: int) -> tuple[str, str]:
+    """Return the message and the hint of the error for a step that does not fit."""
+    table = spec.tables[error.table]
+    limit = f"--max-rows={table.name}={min(ROWS_MAX, error.rows)}"
+    command = shlex.join([limit, "--", spec.name] if spec.name.startswith("-") else [spec.name, limit])
+    full = f"table {table.name!r} of model {spec.name!r} is full (max_rows={table.max_rows})"
+    hint = (
+        f"raise max_rows in the script or run `paramserver model grow {command}`, and then restart the job, which "
+        'resumes at this step; to lose the gradients of new keys instead, pass when_full="drop"'
+    )
+    return f"{full}, so step {step} cannot add its new keys", hint
 
 
 def overflows(shards: Iterable[Shard]) -> Iterator[str]:
@@ -44,13 +70,13 @@ def _overflowed_rows(model: str, store: RowStore) -> Iterator[str]:
     yield rows_alarm(model, table, f"key{'s' * (len(keys) > 1)} {listed(np.sort(keys).tolist(), ', ')}{more}")
 
 
-def warnings_of(spec: ModelSpec, store: RowStore) -> Iterator[str]:
+def warnings_of(create: CreateShard, store: RowStore) -> Iterator[str]:
     """Yield a table's warnings for workers. The text is the same in every step and group, so a worker logs it once."""
-    model = spec.name
+    spec, model = create.spec, create.spec.name
     if store.arrays.overflowed.summary[0] and spec.non_finite is not NonFinite.ALLOW:
         yield rows_alarm(model, store.spec.name, "the keys that `paramserver health` names")
-    if store.turns_keys_away:
-        yield _full(model, store)
+    if drops_keys(create, store) and store.turns_keys_away:
+        yield _full(create, store)
     if store.filter.overflowed:
         yield (
             f"table {store.spec.name!r} of model {model!r} cannot count all new keys of a step for admit_after, so "
@@ -64,8 +90,9 @@ def warnings_of(spec: ModelSpec, store: RowStore) -> Iterator[str]:
         )
 
 
-def _full(model: str, store: RowStore) -> str:
-    return (
-        f"table {store.spec.name!r} of model {model!r} is full (max_rows={store.spec.max_rows}): training continues, "
-        f"but new keys keep their initial values; {_RAISE}"
-    )
+def _full(create: CreateShard, store: RowStore) -> str:
+    full = f"table {store.spec.name!r} of model {create.spec.name!r} is full (max_rows={store.spec.max_rows})"
+    if not drops_keys(create, store):
+        return f"{full}: a step with new keys has failed; {_RAISE}, and then restart the job"
+    until = "" if store.spec.drops else " until all servers are upgraded"
+    return f"{full}: training continues{until}, but new keys keep their initial values; {_RAISE}"

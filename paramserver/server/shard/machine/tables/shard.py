@@ -29,18 +29,19 @@ from paramserver.model.grouped_update import first_scalars
 from paramserver.model.plan import decode_plan, table_rates
 from paramserver.model.table_limits import grown
 from paramserver.numerics.norms import clip_divisor
-from paramserver.numerics.tables.batches import RowUpdate
+from paramserver.numerics.tables.batches import RowGradients, RowUpdate
 from paramserver.numerics.tables.keys import Hashes
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.server.shard.machine.commands import EditRows, Edits, LoadRows, UpdateBlock
-from paramserver.server.shard.machine.errors import MalformedCommand
+from paramserver.server.shard.machine.commands import EditRows, Edits, LoadRows, ReviseTables, UpdateBlock
+from paramserver.server.shard.machine.errors import MalformedCommand, NoRoom
 from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.state import BlockVersion, ReadPush, Shard
 from paramserver.server.shard.machine.step_state import StepState
-from paramserver.server.shard.machine.tables.alarms import warnings_of
+from paramserver.server.shard.machine.tables.alarms import drops_keys, warnings_of
 from paramserver.server.shard.machine.tables.commands import UpdateRows, decode_rows, encode_rows
 from paramserver.server.shard.machine.tables.store import snapshots
+from paramserver.server.shard.machine.tables.store.room import missing_rows
 from paramserver.server.shard.machine.tables.store.row_store import PartView, RowStore, StepGone, ViewLost
 from paramserver.wire.frames import PushKind
 from paramserver.wire.protos import RankView
@@ -163,10 +164,10 @@ class TableShard(Shard):
 
     # --- rules and limits
 
-    def revise_tables(self, max_rows: tuple[int, ...]) -> None:
+    def revise_tables(self, command: ReviseTables) -> None:
         create = self.info.create
         try:
-            spec = grown(create.spec, max_rows)
+            spec = grown(create.spec, command.max_rows, command.dropping)
         except ValueError as error:
             raise MalformedCommand(str(error)) from None
         # Older servers cannot read a shard that is marked as revised. Set the mark only if the revision changes a
@@ -175,12 +176,22 @@ class TableShard(Shard):
             for store, table in zip(self.stores, spec.tables, strict=True):
                 store.revise(table)
             self.info = replace(self.info, create=replace(create, spec=spec, revised=True))
+        if command.checks_room:
+            self.info = replace(self.info, create=replace(self.info.create, checks_room=True))
+
+    def _check_room(self, position: int, steps: Sequence[Sequence[RowGradients]]) -> None:
+        """Raise `NoRoom` if these steps may have keys that do not fit into a table (T14 full-tables)."""
+        store = self.stores[position]
+        if not drops_keys(self.info.create, store) and (missing := missing_rows(store, steps)):
+            if len(steps) == 1:
+                store.stopped_at = store.counters.rows
+            raise NoRoom(position, 2 * (store.spec.max_rows + missing * store.spec.buckets))
 
     def warnings(self, block: int) -> tuple[str, ...]:
         if block < self.info.layout.blocks:
             return super().warnings(block)
-        spec = self.info.create.spec
-        return tuple(warning for store in self.stores for warning in warnings_of(spec, store))[:_WARNINGS_MAX]
+        create = self.info.create
+        return tuple(warning for store in self.stores for warning in warnings_of(create, store))[:_WARNINGS_MAX]
 
     # --- steps
 
@@ -216,8 +227,11 @@ class TableShard(Shard):
     def apply_pushes(self, index: int, pushes: Sequence[ReadPush]) -> BlockVersion:
         if index != self._part:
             return super().apply_pushes(index, pushes)
-        for position, store in enumerate(self.stores):
-            store.apply_each([push.rows[position] if push.rows else None for push in pushes])
+        by_table = [[push.rows[at] if push.rows else None for push in pushes] for at in range(len(self.stores))]
+        for position, updates in enumerate(by_table):
+            self._check_room(position, [() if update is None else (update.batch,) for update in updates])
+        for store, updates in zip(self.stores, by_table, strict=True):
+            store.apply_each(updates)
         for push in pushes:
             self._pieces.pop(push.command.contributors, None)
         return self._pass_over_all(index, [push.command for push in pushes])
@@ -241,13 +255,16 @@ class TableShard(Shard):
         super().set_view(view)
 
     def apply_rows(self, command: UpdateRows, rows: Sequence[Bytes]) -> None:
-        """Advance every store by one step. Raises `MalformedCommand` before any change."""
+        """Advance every store by one step. Raises `MalformedCommand` or `NoRoom` before any change."""
         spec = self.info.create.spec
         try:
             divisor, rates = self._scaling(command)
             batches = unpack_pieces(spec.tables, self._buckets, rows)
         except (Refusal, ValueError) as error:
             raise MalformedCommand(str(error)) from None
+        for position, batch in enumerate(batches):
+            if batch:
+                self._check_room(position, [batch])
         for store, batch, rate in zip(self.stores, batches, rates, strict=True):
             if batch is None:
                 store.skip()
