@@ -83,7 +83,8 @@ def _train(device: torch.device, first: int, **place: Any) -> dict[str, torch.Te
     torch.manual_seed(first)
     net = torch.nn.Sequential(torch.nn.Linear(WIDTH, WIDTH), torch.nn.Dropout(), torch.nn.Linear(WIDTH, 1)).to(device)
     optimizer = torch.optim.AdamW(net.parameters())
-    with Run(net=net, optimizer=optimizer, every=STEPS - 1, storage="servers", timeout=120, **place) as run:
+    run = Run(net=net, optimizer=optimizer, every=STEPS - 1, storage="servers", timeout=120, **place)
+    with run, contextlib.suppress(InterruptedError):
         if run.step != first:
             return None
         for step in run.steps(STEPS + 1):
@@ -93,8 +94,8 @@ def _train(device: torch.device, first: int, **place: Any) -> dict[str, torch.Te
                 torch.cuda._sleep(BUSY_CYCLES)
             optimizer.step()
             if step == STEPS - 1:
-                run.flush()  # This waits for the upload. The current step is not stored, because the loop is left.
-                break
+                run.flush()  # This waits for the upload. The current step is not stored, because of the exception.
+                raise InterruptedError
     return {name: one.detach() for name, one in net.named_parameters()}
 
 

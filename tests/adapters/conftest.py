@@ -2,6 +2,7 @@ import contextlib
 import importlib.util
 import multiprocessing
 import os
+import sys
 import zlib
 from collections import defaultdict
 
@@ -50,6 +51,17 @@ def pytest_collection_modifyitems(items):
 
 def pytest_report_header():
     return f"device: {devices.DEVICE}{' (simulated)' * devices.SIMULATED}" if devices.CUDA else None
+
+
+@pytest.fixture(autouse=True)
+def exit_failures():
+    """Yield a function that lists why runs would make this process fail. They must not change pytest's exit code."""
+
+    def failures():
+        return getattr(sys.modules.get("paramserver.worker.adapters.pytorch.run.job.outcome"), "_failures", {})
+
+    yield lambda: list(failures().values())
+    failures().clear()
 
 
 @pytest.fixture(autouse=devices.CUDA)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import uuid
 from pathlib import Path
 
@@ -110,8 +111,8 @@ def test_a_job_that_cannot_be_exact_gets_a_warning(client, case, cause):
         parameter(Case(carries="forgotten target"), "warned: different step, forgotten tensors"),
         parameter(Case(carries="forgotten tensor"), "warned: different step, forgotten tensors"),
         parameter(Case(carries="module's generator"), "warned: different step, object in a module"),
-        parameter(Case(carries="shards"), "warned: different step, replaced file"),
-        parameter(Case(carries="later module"), "warned: later module"),
+        parameter(Case(carries="shards"), "rejected: replaced file"),
+        parameter(Case(carries="later module"), "rejected: later module"),
     ],
 )
 def test_state_that_is_not_stored_is_named(client, case, expected):
@@ -132,6 +133,14 @@ def test_state_that_is_not_stored_is_named(client, case, expected):
 def test_a_finished_run_names_another_batch_size(client, case, expected):
     """The second job has nothing left to train, so it would look like a trial with the new size."""
     assert outcome(case, client) == expected
+
+
+@pytest.mark.libraries
+def test_a_stream_keeps_its_shuffle_buffer_after_any_number_of_batches(client, monkeypatch):
+    monkeypatch.setattr("paramserver.worker.adapters.pytorch.resume.loaders.REPLAY_MAX", 0)
+    monkeypatch.setattr(causes, "NOTICES", re.compile(f"{causes.NOTICES.pattern}|to refill its shuffle buffer"))
+    for loader in ("DataLoader", "torchdata"):
+        assert outcome(Case(loader=loader, sampler="shuffled Hugging Face", every=6, failures=(7,)), client) == "exact"
 
 
 @pytest.mark.libraries

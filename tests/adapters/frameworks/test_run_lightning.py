@@ -371,3 +371,13 @@ def test_a_restored_attribute_that_replaces_the_value_of_a_hook_is_reported(serv
     assert not fit_with(hooks.split()[0], 2)
     (message,) = fit_with(hooks.split()[-1], 3)
     assert "net.horizon=2 instead of 3" in message or "now has horizon=3; the stored value is restored" in message
+
+
+def test_a_fit_whose_last_step_is_not_stored_returns_and_makes_the_process_fail(tmp_path, monkeypatch, exit_failures):
+    def fail(*_, **__):
+        run._fit.job._timeout = 0
+        raise errors.CheckpointError("the storage is gone")
+
+    monkeypatch.setattr("paramserver.worker.publish.runs.file_store.FileStore.commit", fail)
+    fit(run := RunCallback("job", storage=tmp_path, every=1), max_epochs=1)
+    assert ["did not store its final step, 3" in one for one in exit_failures()] == [True]

@@ -5,7 +5,6 @@ result as an uninterrupted job without paramserver.
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 import runpy
 import sys
@@ -181,10 +180,9 @@ def test_a_trainer_that_crashes_repeatedly_matches_plain_transformers(servers, t
 
 
 def check_unsynchronized_ranks(directory, servers):
-    """Without a GPU and `use_cpu`, the Trainer trains a separate model on each rank. A warning names that setting."""
-    with mock.patch.object(logging.getLogger("paramserver"), "warning") as warning:
+    """Without a GPU and `use_cpu`, the Trainer trains a separate model on each rank. An error names that setting."""
+    with pytest.raises(errors.InvalidArgument, match="use_cpu=True"):
         train(new_trainer(directory, use_cpu=False, max_steps=1), "unsynchronized", servers=servers)
-    assert ("use_cpu=True" in str(warning.call_args_list)) == (dist.get_rank() == 0)
     accelerate.state.AcceleratorState._reset_state(reset_partial_state=True)
 
 
@@ -315,3 +313,31 @@ def test_keep_best_needs_evaluations_and_a_storage(tmp_path, servers):
         train(new_trainer(tmp_path), "job", storage=tmp_path, keep_best=True)
     with pytest.raises(errors.FailedPrecondition, match="keep no milestones"):
         train(new_trainer(tmp_path, eval_strategy="epoch"), uuid.uuid4().hex, servers=servers, keep_best=True)
+
+
+@pytest.mark.parametrize(
+    ("fault", "message"),
+    [("storage", "final step, 2;"), ("stop within a step", "on_step_end"), ("metric", "kept no best version")],
+)
+def test_a_trainer_without_its_result_returns_and_makes_the_process_fail(
+    tmp_path, monkeypatch, exit_failures, fault, message
+):
+    class Stop(transformers.TrainerCallback):
+        def on_substep_end(self, args, state, control, **_):
+            control.should_training_stop = state.global_step == 1
+
+    trainer = new_trainer(tmp_path, max_steps=2, eval_strategy="steps", eval_steps=2)
+    if fault == "storage":
+        commit = mock.Mock(side_effect=errors.CheckpointError("the storage is gone"))
+        monkeypatch.setattr("paramserver.worker.publish.runs.file_store.FileStore.commit", commit)
+        monkeypatch.setattr("paramserver.worker.adapters.pytorch.run.job.uploads.Uploads.finish", finish_once)
+    elif fault == "metric":
+        trainer.eval_dataset = {"held_out": trainer.eval_dataset}
+    else:
+        trainer.add_callback(Stop())
+    train(trainer, "job", storage=tmp_path / "runs", every=100, keep_best=fault == "metric")
+    assert [message in one for one in exit_failures()] == [True]
+
+
+def finish_once(uploads, *_):
+    uploads.collect()

@@ -34,7 +34,7 @@ from paramserver.worker.publish.runs.manifest import manifest_size
 from paramserver.worker.publish.runs.opening import write_bytes
 from paramserver.worker.publish.runs.store import Link
 from paramserver.worker.publish.runs.writer import RunWriter
-from tests.adapters.torch.runs import Training, digest, train
+from tests.adapters.torch.runs import Crash, Training, digest, train
 from tests.sampling import pairs
 
 
@@ -220,23 +220,22 @@ def test_non_finite_weights_never_replace_a_good_version(servers, name):
     assert stored_step(name, servers) == 2
 
 
-@pytest.mark.parametrize(("how", "stored"), [("exit", 2), ("break", 2), ("sigterm", 3)])
+@pytest.mark.parametrize(("how", "stored"), [("exit", 2), ("error", 2), ("sigterm", 3)])
 def test_ending_while_an_average_is_swapped_in_stores_only_trained_weights(servers, name, how, stored):
     """The loop ends while the weights are temporarily replaced. A restart gets the weights of a completed step."""
     job, history = linear(), [None]
     with Run(name, servers=servers, every=2, **job) as run, contextlib.suppress(SystemExit):
-        for step in run.steps(9):
-            take_step(**job)
-            history.append(digest(job["net"].parameters()))
-            job["net"][0].weight.data.neg_()
-            if step == 2:
-                wait_for(lambda: run.durable_step or None, "the version", 60)
-                if how == "break":
-                    break
-                if how == "exit":
-                    raise SystemExit
-                signal.raise_signal(signal.SIGTERM)
-            job["net"][0].weight.data.neg_()
+        with contextlib.suppress(Crash):
+            for step in run.steps(9):
+                take_step(**job)
+                history.append(digest(job["net"].parameters()))
+                job["net"][0].weight.data.neg_()
+                if step == 2:
+                    wait_for(lambda: run.durable_step or None, "the version", 60)
+                    if how != "sigterm":
+                        raise SystemExit if how == "exit" else Crash
+                    signal.raise_signal(signal.SIGTERM)
+                job["net"][0].weight.data.neg_()
         with pytest.raises(errors.FailedPrecondition, match="left within an iteration"):
             run.flush()
     with Run(name, servers=servers, **(job := linear())) as run:

@@ -63,7 +63,7 @@ def test_a_milestone_survives_the_end_of_its_iteration_but_a_restart_repeats_tha
         run.keep("final")
     assert milestones(store) == dict.fromkeys(["best", "final"] if how == "break" else ["best"], (4, job.weights()))
     with (again := Small(store)).run as run:
-        assert run.step == 3
+        assert run.step == 3 + (how == "break")
         for count in getattr(run, loop)(5):
             again.step()
             run.keep_best(-min(count, 3))
@@ -75,12 +75,12 @@ def test_a_milestone_survives_the_end_of_its_iteration_but_a_restart_repeats_tha
 def test_a_later_milestone_is_reported_by_a_restart_and_before_it_is_replaced(tmp_path, caplog, every, first):
     def fit(last, name):
         caplog.clear()
-        with (job := Small(tmp_path, every=every)).run as run:
+        with (job := Small(tmp_path, every=every)).run as run, contextlib.suppress(Crash):
             for step in run.steps(9):
                 job.step()
                 if step + 1 == last:
                     run.keep(name)
-                    break
+                    raise Crash
 
     fit(5, "last")
     fit(4, "other")

@@ -20,7 +20,7 @@ import paramserver
 from paramserver.torch import Run
 from paramserver.worker.adapters.pytorch.run.state import witness
 from tests.adapters.torch.processes import Processes
-from tests.adapters.torch.runs import Training, digest, train
+from tests.adapters.torch.runs import Crash, Training, digest, train
 
 pytestmark = pytest.mark.replicated
 
@@ -110,14 +110,15 @@ def forget_an_object(servers):
     logging.getLogger("paramserver").addHandler(messages := logging.handlers.BufferingHandler(100))
     for crash in (3, None):
         job, count = Training("ddp"), 0
-        with mock.patch.object(witness, "WAIT_S", 60), job.run("run-forgetful", servers, every=2) as run:
+        patient = mock.patch.object(witness, "WAIT_S", 60)
+        with patient, job.run("run-forgetful", servers, every=2) as run, contextlib.suppress(Crash):
             batches = iter(job.loader)
             for step in run.steps(4):
                 count += 1
                 job.step(next(batches) * count)
                 if step == crash:
                     run.flush()
-                    break
+                    raise Crash
     logging.getLogger("paramserver").removeHandler(messages)
     return [one.getMessage() for one in messages.buffer]
 
@@ -163,11 +164,12 @@ def with_work_of_single_ranks(servers, name=None, crash=None):
     optimizer, loader, held_out = torch.optim.Adam(net.parameters()), DataLoader(rows, shuffle=True), DataLoader(rows)
     run = name and Run(name, servers=servers, every=1, net=net, optimizer=optimizer, loader=loader, held_out=held_out)
     first = run and run.step
-    with run or contextlib.nullcontext():
+    with run or contextlib.nullcontext(), contextlib.suppress(Crash):
         for _ in (run.epochs if run else range)(2):
             for index, batch in (run.enumerate if run else enumerate)(loader):
                 if run and run.step == crash:
-                    return run.flush()
+                    run.flush()
+                    raise Crash
                 optimizer.zero_grad()
                 net(batch).square().mean().backward()
                 optimizer.step()
@@ -189,10 +191,9 @@ def samples_of_one_epoch(servers, name, crash=None):
     with Run(name, servers=servers, every=1, loader=loader) as run:
         for _ in run.epochs(1):
             for batch in loader:
-                if run.step == crash:
-                    run.flush()
-                    return seen
                 seen += batch.tolist()
+                if run.step + 1 == crash:
+                    return seen
     return seen
 
 

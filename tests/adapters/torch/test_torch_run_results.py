@@ -75,17 +75,20 @@ def test_a_signal_costs_no_further_step_if_the_grace_period_is_short(start, monk
     assert (run.step, run.durable_step) == (3, 3)
 
 
-@pytest.mark.parametrize(("event", "stored"), [("break", 3), ("flush", 4), ("end", 4)])
+@pytest.mark.parametrize(("event", "stored"), [("error", 3), ("break", 4), ("flush", 4), ("end", 4)])
 def test_the_step_after_a_signal_cannot_lose_a_version(start, event, stored):
     with start(**(job := linear()), every=100) as run:
-        for step in run.steps(4 if event == "end" else 5):
-            take_step(**job)
-            if step == 2:
-                signal.raise_signal(signal.SIGUSR1)
-            if step == 3 and event == "flush":
-                run.flush()
-            if step == 4 or (step, event) == (3, "break"):
-                break
+        with contextlib.suppress(InterruptedError):
+            for step in run.steps(4 if event == "end" else 5):
+                take_step(**job)
+                if step == 2:
+                    signal.raise_signal(signal.SIGUSR1)
+                if step == 3 and event == "flush":
+                    run.flush()
+                if (step, event) == (3, "break"):
+                    break
+                if step == 4 or (step, event) == (3, "error"):
+                    raise InterruptedError
         assert run.durable_step == stored
 
 
@@ -182,7 +185,7 @@ ODD = [
 def test_a_value_that_a_restart_cannot_create_is_named_and_stops_neither_job(tmp_path, caplog, value, kind):
     for steps in (2, 4):
         holder = kind(late=None, count=0, device=torch.device("cpu"))
-        with Run("job", storage=tmp_path, holder=holder) as run:
+        with Run("job", storage=tmp_path, holder=holder, exact_resume=False) as run:
             for _ in run.steps(steps):
                 holder.late, holder.count = value, holder.count + 1
     assert (caplog.text.count("'late' of holder is a"), holder.count, "device" in caplog.text) == (2, 4, False)
@@ -193,10 +196,10 @@ def test_a_replaced_memory_map_is_named_and_a_state_dict_then_continues_the_run(
         state_dict = load_state_dict = dict
 
     (path := tmp_path / "shard").write_bytes(b"abc")
-    with start(reader=(reader := Holder(shard=np.memmap(path, mode="r"), count=0))) as run:
+    with start(reader=(reader := Holder(shard=np.memmap(path, mode="r"), count=0)), exact_resume=False) as run:
         for step in run.steps(2):
             reader.shard, reader.count = np.memmap(path, mode="r") if step else reader.shard, step
-    start(reader=(reader := WithStateDict(shard=None, count=0))).close()
+    start(reader=(reader := WithStateDict(shard=None, count=0)), exact_resume=False).close()
     first, second = warnings(caplog)
     assert ("'shard' of reader is a new memmap" in first, "is not restored" in second, reader.count) == (True, True, 1)
 

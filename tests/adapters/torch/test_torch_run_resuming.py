@@ -251,15 +251,15 @@ def test_sigterm_is_obeyed_after_the_script_has_replaced_its_optimizer(start, ca
             if step == 4:
                 signal.raise_signal(signal.SIGTERM)
 
-    with start(**(job := linear())) as run, pytest.raises(SystemExit):
+    with start(**(job := linear()), exact_resume=False) as run, pytest.raises(SystemExit):
         switch(run)
     assert (run.durable_step, "Adam was not passed to Run" in caplog.text) == (5, True)
 
 
-def test_a_run_that_stores_nothing_says_so(start, caplog, monkeypatch):
+def test_a_run_that_stores_nothing_says_so(start, caplog, monkeypatch, exit_failures):
     with start(**(job := linear())):
         take_step(**job)
-    assert "has stored nothing, because the script uses none of" in caplog.text
+    assert "has stored nothing, because the script uses none of" in exit_failures()[0]
     monkeypatch.setattr(progress, "QUIET_S", 0)
     with start(**job) as run:
         for _ in run.epochs(1):
@@ -273,7 +273,7 @@ def resume_with(start, caplog, inputs, rate=lambda step: 0.1):
         caplog.clear()
         job = linear()
         job["net"].to(devices.DEVICE)
-        with start(**job, every=2) as run, contextlib.suppress(KeyboardInterrupt):
+        with start(**job, every=2, exact_resume=False) as run, contextlib.suppress(KeyboardInterrupt):
             for own, step in enumerate(run.steps(4)):
                 job["optimizer"].param_groups[0]["lr"] = rate(own)
                 take_step(**job, inputs=inputs(own).to(devices.DEVICE))

@@ -357,7 +357,7 @@ def test_all_ranks_continue_if_the_storage_hangs_for_one(two, tmp_path):
 
 
 @pytest.mark.parametrize("call", ["start", "keep", "flush", "end"])
-def test_a_wait_for_hanging_storage_ends_after_the_timeout(tmp_path, caplog, monkeypatch, call):
+def test_a_wait_for_hanging_storage_ends_after_the_timeout(tmp_path, caplog, exit_failures, call):
     def after(run, step):
         responds.clear()
         run._job.destination.timeout = run._job._timeout = 0.1
@@ -367,4 +367,4 @@ def test_a_wait_for_hanging_storage_ends_after_the_timeout(tmp_path, caplog, mon
     with hanging("create") as responds, raises:
         responds.clear() if call == "start" else None
         count(tmp_path, 1, after=after, timeout=0.1 if call == "start" else 60)
-    assert "no response" in caplog.text
+    assert ("no response" in caplog.text, len(exit_failures())) == (True, call == "end")

@@ -31,7 +31,7 @@ from paramserver.worker.adapters.pytorch.run.job.options import TIMEOUT_S, separ
 from paramserver.worker.adapters.pytorch.run.loop.wrapping import wrapped_method
 from paramserver.worker.adapters.pytorch.run.state import changes
 from paramserver.worker.adapters.pytorch.run.state.capture import blob_keys
-from paramserver.worker.adapters.pytorch.run.state.state import ACCEPT
+from paramserver.worker.adapters.pytorch.run.state.state import ACCEPT, check_resized
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.errors import InvalidArgument, SpecMismatch
 
@@ -60,6 +60,7 @@ class RunCallback(pl.Callback):
         servers: str | Sequence[str] | Client | None = None,
         timeout: float = TIMEOUT_S,
         accept_changes: bool = False,
+        exact_resume: bool = True,
         storage: Any = None,
         keep: Any = None,
         start_from: Any = None,
@@ -76,6 +77,7 @@ class RunCallback(pl.Callback):
             servers: Addresses or a client. None reads `PARAMSERVER_SERVERS`.
             timeout: Seconds to wait for the servers.
             accept_changes: Continue a stored run although the script has other settings, data or objects.
+            exact_resume: Raise if a restart is known to lack state or to skip samples. False only warns.
             storage: The directory or URL for the versions, as for `Run`.
             keep: How many versions to keep, as for `Run`.
             start_from: The version or saved file with which a new run begins, as for `Run`.
@@ -91,7 +93,8 @@ class RunCallback(pl.Callback):
         if keep_best is True:
             raise InvalidArgument("keep_best needs the name of a logged metric", 'pass one, such as "val_loss"')
         self._monitor, self._request = keep_best, Request.best(0, keep_best_mode)
-        self._arguments, self._objects = (name, servers, every, timeout, accept_changes, options), objects
+        self._arguments = name, servers, every, timeout, accept_changes, options, exact_resume
+        self._objects = objects
         self._tuned = False
         self._fit: _Fit | None = None
 
@@ -148,7 +151,7 @@ class RunCallback(pl.Callback):
             self._fit.job.keep(request, trainer.global_step, self._fit.position(last=False))
 
     def on_train_end(self, trainer: pl.Trainer, pl_module: pl.LightningModule) -> None:
-        """Store the last step."""
+        """Store the last step. If that fails, the script continues, and the process then exits with 1."""
         if self._fit is not None:
             self._fit.boundary(last=True)
             if self._monitor and trainer.is_global_zero:
@@ -244,6 +247,9 @@ class _Fit:
         job, cause = self.job, resizing.change(loader, state.facts)
         if cause and state.facts["pass"] and not (job.resized or job.accepts_changes):
             raise SpecMismatch(f"run {job.name!r} cannot resume: {cause}", ACCEPT)
+        if job.resized and job.exact and not job.accepts_changes:
+            check_resized(job.name, loader, state.facts, self._ranks)
+        loader.keeps_buffer = job.exact
         if cause and not job.resized and job.group.leads:
             log.warning("run %r continues with changes: %s", job.name, cause)
         job.state.other_data |= bool(cause)

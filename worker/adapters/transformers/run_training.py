@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
-import logging
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
@@ -29,8 +28,6 @@ from paramserver.worker.adapters.transformers.data_place import DataPlace
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, SpecMismatch
 
-log = logging.getLogger("paramserver")
-
 _TRAINER = "trainer"
 
 
@@ -43,6 +40,7 @@ def train(
     servers: str | Sequence[str] | Client | None = None,
     timeout: float = TIMEOUT_S,
     accept_changes: bool = False,
+    exact_resume: bool = True,
     storage: Any = None,
     keep: Any = None,
     start_from: Any = None,
@@ -52,6 +50,8 @@ def train(
 ) -> Any:
     """Call `trainer.train()`, resuming from the run's newest version and storing its state in the background.
 
+    If the last step cannot be stored, the call still returns, and the process later exits with 1.
+
     Args:
         trainer: An ordinary `transformers.Trainer`, or an instance of any subclass.
         name: The run's name.
@@ -60,6 +60,7 @@ def train(
         servers: Addresses or a client. None reads `PARAMSERVER_SERVERS`.
         timeout: Seconds to wait for the servers.
         accept_changes: Continue a stored run although the script has other settings, data or objects.
+        exact_resume: Raise if a restart is known to lack state or to skip samples. False only warns.
         storage: The directory or URL for the versions, as for `Run`.
         keep: How many versions to keep, as for `Run`.
         start_from: The version or saved file with which a new run begins, as for `Run`.
@@ -87,10 +88,11 @@ def train(
         hint = "pass keep_best=True, and set eval_strategy and metric_for_best_model in the Trainer's arguments"
         raise InvalidArgument("keep_best uses the Trainer's own evaluations and metric", hint)
     with contextlib.ExitStack() as stack:
-        job = stack.enter_context(contextlib.closing(Job(name, servers, every, timeout, accept_changes, options)))
-        if job.group.size > trainer.args.world_size == 1 and job.group.leads:
-            message = "the job has %d ranks, but the Trainer does not synchronize them; without GPUs, set use_cpu=True"
-            log.warning(message, job.group.size)
+        job = Job(name, servers, every, timeout, accept_changes, options, exact_resume)
+        stack.callback(job.close)
+        if job.group.size > trainer.args.world_size == 1:
+            cause = f"the job has {job.group.size} ranks, but the Trainer does not synchronize them"
+            raise InvalidArgument(cause, "without GPUs, set use_cpu=True in the Trainer's arguments")
         if keep_best:
             check_storage(job.destination)
         callback = _RunCallback(trainer, job, objects, keeps_best=keep_best)
@@ -249,11 +251,12 @@ class _RunCallback(transformers.TrainerCallback):
     def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """If the Trainer stops within an epoch, store the step before the evaluation that ends this epoch."""
         if control.should_training_stop and self._began and state.global_step < state.max_steps:
-            if (
-                self._within_step or not self._uses_new_batch()
-            ):  # The next job repeats the steps since the last version.
-                self._ended = True
+            if self._within_step or not (self._uses_new_batch() or self._stopped_early()):
+                self._ended = True  # The next job repeats the steps since the last version.
                 self._job.wait()
+                if self._job.durable_step < state.global_step:
+                    remedy = "stop the Trainer in on_step_end, after a step that has used up its generated samples"
+                    self._job.fail_at_exit(f"{self._job.unstored(state.global_step)}; to store it, {remedy}")
             elif state.epoch % 1 and not self._stopped_early():
                 self._boundary(last=True, mid_epoch=True)
 
@@ -265,6 +268,6 @@ class _RunCallback(transformers.TrainerCallback):
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         if not self._ended:
             self._boundary(last=True)
-        if self._keeps_best and self._metrics and self._metric not in self._metrics and self._job.group.leads:
-            self._keeps_best, message = False, "run %r kept no best version, because no evaluation reported %s"
-            log.warning(message + "; set metric_for_best_model", self._job.name, self._metric)
+        if self._keeps_best and self._metrics and self._metric not in self._metrics:
+            cause = f"run {self._job.name!r} kept no best version, because no evaluation reported {self._metric}"
+            self._job.fail_at_exit(f"{cause}; set metric_for_best_model", "best version")

@@ -96,6 +96,8 @@ class Position(TypedDict, total=False):
     marks: bool  # Whether the script calls `Run.boundary`.
     continues: bool | None  # Whether an epoch continues the previous epoch's pass, or None if that is unknown.
     peeks: int  # The number of passes that the epoch began before its training pass.
+    unused: int  # The batches that the script had fetched but not used when it left its loop.
+    cut: bool  # Whether the script left the previous epoch early, at a point where it cannot continue.
     sets_rates: bool  # Whether the script sets its learning rates between `Run()` and the loop.
     directories: dict[str, str | None]  # The directory of each of Lightning's checkpoint callbacks.
     stopped: bool  # Whether the Trainer stopped before its last step.

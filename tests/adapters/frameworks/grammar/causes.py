@@ -2,7 +2,7 @@
 
 import re
 
-NOTICES = re.compile("resumes at step|left its loop early|received SIGTERM|go over gRPC")
+NOTICES = re.compile("resumes at step|left its loop without|received SIGTERM|go over gRPC")
 """The messages of every restart, and one of an overloaded machine. They report no difference."""
 CHANGES = {
     "rate": r"was created with lr=0\.05, but now has lr=0\.01",
@@ -19,7 +19,10 @@ CAUSES = {
     "forgotten tensors": (r"a restart would reset job,", lambda case: "forgotten" in str(case.carries)),
     "hidden state": (r"(?!)", lambda case: case.carries == "closure"),
     "object in a module": (r"a restart \w+ reset net\.2\.noise;", lambda case: case.carries == "module's generator"),
-    "replaced file": (r"'rows' of reader (is a new|was replaced)", lambda case: case.carries == "shards"),
+    "replaced file": (
+        r"'rows' of reader (is a new|was replaced|was not stored)",
+        lambda case: case.carries == "shards",
+    ),
     "later module": (
         r"'best' of record is a new Sequential|'best' does not exist yet",
         lambda case: case.carries == "later module",

@@ -8,6 +8,7 @@ Each of those calls this package at a boundary between two steps, and has its ow
 - `sources`, `workers`: What a loader's samplers, data set and worker processes carry from pass to pass.
 - `random_state`: The global random number generators.
 - `variables`, `frames`: Warn about state that the script has not passed.
+- `missing`: Rejects state that a restart is known to lack.
 - `stacks`: Compares the places in the script at which it has called us.
 - `nested`, `snapshot`: Walk, sample and serialize nested state that contains tensors.
 - `probe`: The workers' part of `paramserver rehearse`.

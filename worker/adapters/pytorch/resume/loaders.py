@@ -42,7 +42,7 @@ from paramserver.worker.errors import FailedPrecondition
 log = logging.getLogger("paramserver")
 
 REPLAY_MAX = 10_000
-"""Up to this many batches, a stream replays if seeking would lose its shuffle buffer."""
+"""Up to this many batches, a stream replays if seeking would lose its shuffle buffer. See also `keeps_buffer`."""
 
 
 def base_loader(loader: Any) -> Any:
@@ -103,6 +103,8 @@ class LoaderState(Stateful):
         self.passes = self.fetches = 0
         self.reads_ahead = False
         """Whether the reader holds one batch that the script has not used. `get` then describes the fetch before."""
+        self.keeps_buffer = False
+        """Whether a stream replays any number of batches, if seeking would lose its shuffle buffer."""
         self.base = base = base_loader(loader)
         self.accelerated = hasattr(loader, "base_dataloader")
         self.checks_epoch = not self.accelerated
@@ -305,6 +307,11 @@ class LoaderState(Stateful):
         """Begin a new pass instead of the pending one."""
         self.pending = None
 
+    def repeat_last(self, count: int) -> None:
+        """Let the pending pass yield its last `count` batches again. It can then no longer seek."""
+        if self.pending is not None and count:
+            self.pending |= {"position": max(0, self.pending["position"] - count), "state": None, "cycle": b""}
+
     def _end_stored_pass(self, facts: LoaderRecord) -> None:
         self._stored = None
         if self.workers is not None and self.passes:
@@ -353,6 +360,10 @@ class LoaderState(Stateful):
         with random_state_kept():
             self.sources.forget_positions()
             if stored["state"] is None:
+                self._replay(batches, stored, now)
+            elif self.sources.forget_buffer and self.keeps_buffer:
+                message = "%s reads %d batches again to refill its shuffle buffer; exact_resume=False skips its samples"
+                log.warning(message, self.name, position)
                 self._replay(batches, stored, now)
             else:
                 self._seek(batches, stored, facts, now)

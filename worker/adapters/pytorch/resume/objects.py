@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from abc import ABC, abstractmethod
 from collections import deque
@@ -13,9 +14,11 @@ import numpy as np
 import torch
 
 from paramserver.worker.adapters.pytorch.common.process_group import local_part
+from paramserver.worker.adapters.pytorch.resume import missing
 from paramserver.worker.adapters.pytorch.resume.nested import tensors_in
 from paramserver.worker.adapters.pytorch.resume.random_state import random_state, set_random_state
 from paramserver.worker.adapters.pytorch.resume.values import (
+    KEEP_OR_DESCRIBE,
     NAMESPACES,
     OBJECT,
     Encoder,
@@ -94,6 +97,8 @@ class ObjectState(Stateful):
             iterable = hasattr(target, "__iter__") and not isinstance(target, torch.nn.Module)
             self.is_source = "loader" in name or hasattr(target, "__next__") or iterable
         self.per_rank = not (self.is_counters or has_state_dict(target) or torch.is_tensor(target))
+        self.is_replayed = False
+        """Whether a restart iterates over the object again, which recreates its open files and iterators."""
         self._warned = not name  # An object without a name is only inspected.
         self._sample_contents()
 
@@ -113,10 +118,11 @@ class ObjectState(Stateful):
         except OSError as error:
             hint = "read a file with readline() instead of iterating over it, or count its lines in state_dict()"
             raise InvalidArgument(f"{self.name} cannot report its position: {error}", hint) from error
+        if encoder.needed and not self.is_replayed:
+            missing.reject(f"{', and '.join(encoder.needed[:5])}, which a restart cannot create", KEEP_OR_DESCRIBE)
         if encoder.lost and not self._warned:
             self._warned = True
-            remedy = "keep the value that it had at the start, or give its owner state_dict() and load_state_dict()"
-            log.warning("%s, which a restart cannot create; %s", ", and ".join(encoder.lost[:5]), remedy)
+            log.warning("%s, which a restart cannot create; %s", ", and ".join(encoder.lost[:5]), KEEP_OR_DESCRIBE)
         return State(values, [path for path, one in encoder.items.items() if path and self._initial.get(path) is one])
 
     def set(self, state: State) -> None:
@@ -126,7 +132,8 @@ class ObjectState(Stateful):
         elif torch.is_tensor(self.target):
             local_part(self.target.detach()).copy_(local_part(state.values))
         else:
-            restore(self._values, state.values, kept := set(state.facts or ()))
+            with missing.rejected(False) if self.is_replayed else contextlib.nullcontext():
+                restore(self._values, state.values, kept := set(state.facts or ()))
             self._sample_contents(kept)
 
     def templates(self, stored: Mapping[str, Any]) -> Mapping[str, torch.Tensor]:

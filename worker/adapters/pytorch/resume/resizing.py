@@ -23,6 +23,14 @@ def change(loader: LoaderState, facts: Mapping[str, Any]) -> str | None:
     return None
 
 
+def skipping(loader: LoaderState, facts: Mapping[str, Any], ranks: int) -> str | None:
+    """Return why this job would skip samples if it continued the pass that `ranks` ranks have stored, or None."""
+    before, position = _setup(loader, facts) | {"ranks": ranks}, facts["pass"]["position"] if facts["pass"] else 0
+    if position in (0, before["length"]) or _keeps_order(loader, before):
+        return None
+    return f"{loader.name} is within an epoch of {ranks} ranks, so other ranks may repeat some samples and skip others"
+
+
 def _setup(loader: LoaderState, facts: Mapping[str, Any]) -> dict[str, Any]:
     """0.5.0 stored only the length."""
     return dict(facts.get("setup") or loader.setup | {"length": facts["length"]})

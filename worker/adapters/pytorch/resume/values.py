@@ -28,6 +28,7 @@ import torch
 
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.common.process_group import local_part
+from paramserver.worker.adapters.pytorch.resume import missing
 from paramserver.worker.adapters.pytorch.resume.nested import extended
 from paramserver.worker.errors import InvalidArgument
 
@@ -37,6 +38,8 @@ OBJECT = "paramserver.object"
 """The key that marks the stored form of a value that is not plain data."""
 _TIME = "paramserver.time"  # The key for the owner and the text of a datetime, which a restart only compares.
 _USE_FLOAT = "keep a time as a float, such as time.time()"
+_NEEDED = "paramserver.needed"  # The key that marks a lost value which holds progress.
+KEEP_OR_DESCRIBE = "keep the value that it had at the start, or give its owner state_dict() and load_state_dict()"
 NAMESPACES = (SimpleNamespace, argparse.Namespace)
 GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 _SCALARS = (type(None), bool, int, float, str, bytes, np.generic)
@@ -110,6 +113,8 @@ class Encoder:
         """The values that a restart cannot create, by path."""
         self.lost: list[str] = []
         """A description of each of those that a restart would lack."""
+        self.needed: list[str] = []
+        """The entries of `lost` whose values hold progress."""
 
     def encode(self, value: Any, path: str = "", *, owned: bool = False) -> Any:
         """`owned` is True within a home-made object, whose constant attributes need not be storable."""
@@ -130,14 +135,22 @@ class Encoder:
         self.fixed[path], before = value, value if self._known is None else self._known.get(path)
         if not (found := before is value or (type(before) is type(value) and same(before))):
             hint = f" ({_USE_FLOAT})" if isinstance(value, datetime.date) else ""
-            self.lost.append(f"{path!r} of {self._name} is a new {type(value).__name__}{hint}")
+            self._lose(value, f"{path!r} of {self._name} is a new {type(value).__name__}{hint}")
         return found
+
+    def _lose(self, value: Any, cause: str) -> None:
+        self.lost.append(cause)
+        if _holds_progress(value):
+            self.needed.append(cause)
+
+    def _lost(self, value: Any) -> Any:
+        return {OBJECT: "unchanged", "lost": self._name} | ({_NEEDED: True} if _holds_progress(value) else {})
 
     def _constant(self, value: Any, path: str) -> Any:
         exists = self._exists(value, path, lambda one: not hasattr(one, "__array__") and (one == value) is True)
         if exists and self._partial and isinstance(value, datetime.date):
             return {OBJECT: "unchanged", _TIME: (self._name, str(value))}
-        return {OBJECT: "unchanged"} if exists else {OBJECT: "unchanged", "lost": self._name}
+        return {OBJECT: "unchanged"} if exists else self._lost(value)
 
     def _encode(self, value: Any, path: str, owned: bool) -> Any:
         if isinstance(value, torch.Tensor):
@@ -173,9 +186,9 @@ class Encoder:
                 return self._constant(value, path)
         if _is_plain(value):
             return value
-        self.lost.append(cause := f"{path!r} of {self._name} is a {type(value).__name__}")
+        self._lose(value, cause := f"{path!r} of {self._name} is a {type(value).__name__}")
         if self._partial:
-            return {OBJECT: "unchanged", "lost": self._name}
+            return self._lost(value)
         raise InvalidArgument(f"{cause}, which cannot be stored", f"use {plain_data.SUPPORTED}")
 
     def _sequence(self, value: Any, path: str, owned: bool) -> Any:
@@ -193,6 +206,13 @@ class Encoder:
         if packs and (owned or (isinstance(items[0], dict) and OBJECT in items[0])):
             return {OBJECT: "packed", "data": plain_data.dumps(items, self._name, sys.maxsize, devices=True)}
         return tuple(items) if isinstance(value, tuple) else items
+
+
+def _holds_progress(value: Any) -> bool:
+    """Return whether a value has trained state or a position in the data, unlike a path, a time or a function."""
+    if type(value).__module__.startswith("paramserver."):  # A pass over a tracked loader is restored with that loader.
+        return False
+    return has_state_dict(value) or isinstance(value, Iterator | np.memmap)
 
 
 def _is_plain(value: Any) -> bool:
@@ -269,6 +289,8 @@ def _overwritten(current: Any, stored: Any) -> Any:
 def _restore_object(current: Any, stored: Mapping[str, Any], kept: Collection[str], path: str) -> Any:
     kind = stored[OBJECT]
     if kind == "unchanged":
+        if _NEEDED in stored:
+            missing.reject(f"{path!r} of {stored['lost']} was not stored, so it cannot be restored", KEEP_OR_DESCRIBE)
         if "lost" in stored:
             log.warning("%r of %s was replaced before this restart, and is not restored", path, stored["lost"])
         elif _TIME in stored and stored[_TIME][1] != str(current):
@@ -278,6 +300,8 @@ def _restore_object(current: Any, stored: Mapping[str, Any], kept: Collection[st
         return restore(current, plain_data.loads(stored["data"], existing), {path} & set(kept), path)
     if kind == "state":
         if (own := accessors(current := _generator(stored["state"]) if current is None else current)) is None:
+            if not torch.is_tensor(stored["state"]):  # That is the state of a random number generator.
+                missing.reject(f"{path!r} does not exist yet, so it cannot be restored", "create it before the run")
             log.warning("%r does not exist yet, so it is not restored; create it before the run", path)
         else:
             own[1](stored["state"])

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any
 
 from paramserver.worker.adapters.pytorch.resume.loaders import Pass
 from paramserver.worker.adapters.pytorch.run.job.job import Job
 from paramserver.worker.adapters.pytorch.run.job.milestones import Request
 from paramserver.worker.adapters.pytorch.run.job.options import TIMEOUT_S, separate
+from paramserver.worker.adapters.pytorch.run.loop.leaving import Iterations
 from paramserver.worker.adapters.pytorch.run.loop.progress import Progress
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument
@@ -50,6 +52,7 @@ class Run:
         servers: str | Sequence[str] | Client | None = None,
         timeout: float = TIMEOUT_S,
         accept_changes: bool = False,
+        exact_resume: bool = True,
         storage: Any = None,
         keep: Any = None,
         start_from: Any = None,
@@ -67,6 +70,8 @@ class Run:
             timeout: Seconds to wait for a response from the servers or the storage, and to retry a version that must
                 be stored.
             accept_changes: Continue a stored run although the script has other settings, data or objects.
+            exact_resume: Raise if a restart is known to lack state, such as a scheduler that you have not passed, or to
+                skip samples. False only warns.
             storage: A directory or an fsspec URL for the versions, which all ranks can reach, or "servers". None
                 leaves an existing run where it is. A new run then uses `PARAMSERVER_STORAGE`, or else the servers.
             keep: The number of versions to keep, without milestones. None keeps 5 in files, and 1 on the servers.
@@ -80,6 +85,7 @@ class Run:
         Raises:
             InvalidArgument: An argument is invalid, or an object is not supported.
             SpecMismatch: The name belongs to another model, or the set-up has changed without `accept_changes`.
+            FailedPrecondition: The stored version lacks state that the job needs.
             RankTaken: Another job with this name is alive.
             Unavailable: The servers are unreachable, so it is unknown whether the run exists.
             DeadlineExceeded: The servers did not respond in time.
@@ -87,7 +93,7 @@ class Run:
         options, objects = separate(objects, storage=storage, keep=keep, start_from=start_from, without=without)
         if all(one is None for one in objects.values()):
             raise InvalidArgument("Run was given nothing to store", "pass objects, such as net=net")
-        self._job = job = Job(name, servers, every, timeout, accept_changes, options)
+        self._job = job = Job(name, servers, every, timeout, accept_changes, options, exact_resume)
         try:
             job.track(objects)
             job.state.restore_objects()
@@ -114,6 +120,9 @@ class Run:
     def steps(self, count: int) -> Iterator[int]:
         """Replace `range(count)`, beginning at the restored step. The last step is stored before the loop ends.
 
+        A `break` on all ranks stores the state too. If the last step cannot be stored, the script continues, and the
+        process then exits with 1. Call `flush` after the loop to get an exception instead.
+
         Args:
             count: The total number of iterations, including those before a restart.
 
@@ -122,10 +131,10 @@ class Run:
 
         Raises:
             NonFinite: A weight is NaN or infinite. The previous version is kept.
-            FailedPrecondition: The ranks have diverged, or the script uses its loader in a way that cannot resume.
+            FailedPrecondition: The ranks have diverged, or a restart would lack state, such as the loader's position.
             RankTaken: Another job has taken over the run.
         """
-        return self._progress.steps(count)
+        return Iterations(partial(self._progress.steps, count))
 
     def epochs(self, count: int, stop: int | None = None) -> Iterator[int]:
         """Replace `range(count)` or `range(start, stop)` in a loop over epochs.
@@ -144,7 +153,8 @@ class Run:
         Raises:
             ParameterServerError: The same errors as `steps`.
         """
-        return self._progress.epochs(0, count) if stop is None else self._progress.epochs(count, stop)
+        start, stop = (0, count) if stop is None else (count, stop)
+        return Iterations(partial(self._progress.epochs, start, stop))
 
     def boundary(self, *, last: bool = False) -> None:
         """Mark the beginning of a step, in a loop that `steps` and `epochs` cannot follow.
@@ -192,19 +202,24 @@ class Run:
 
         The state is copied only between two iterations. Within a loop, this call therefore waits for the upload in
         progress, and the loop stores the current iteration before it begins the next one. If only some ranks call it,
-        that happens one iteration later.
+        that happens one iteration later. After a loop, it raises if the last step is not stored. That failure then no
+        longer changes the process's exit code.
 
         Raises:
-            FailedPrecondition: The loop was left early, so the last iteration may be incomplete and cannot be stored.
+            FailedPrecondition: An exception ended the loop, so the last iteration may be incomplete and is not stored.
             DeadlineExceeded: The servers did not store the version.
         """
         if self._progress.phase == "looping":
             self._job.flush_requested = True
+        else:
+            self._job.forget_failure()
+        if self._progress.error is not None:
+            raise self._progress.error
         self._job.wait()
         if self._progress.phase == "left" and self.durable_step < self.step + self._progress.stepped:
             raise FailedPrecondition(
                 f"the loop was left within an iteration, and only step {self.durable_step} is stored",
-                "call flush() in the last complete iteration, and break at the start of the next one",
+                "to store the state, leave the loop with `break`",
             )
 
     def keep(self, name: str) -> None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import re
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from datetime import timedelta
 from typing import Any
 
 import torch
@@ -37,6 +39,17 @@ class Ballots:
         self._store = None if group is None else internals.store_of(group)
         self._ballot: tuple[Any, torch.Tensor, int] | None = None
         self._round, self._meetings = 0, Counter[str]()
+        self._limit_s: float | None = None
+
+    @contextlib.contextmanager
+    def limited(self, seconds: float) -> Iterator[None]:
+        """Let the votes in this block fail after `seconds`, if that is less than the process group's timeout."""
+        if self._group is not None:
+            self._limit_s = min(seconds, internals.timeout_of(self._group).total_seconds())
+        try:
+            yield
+        finally:
+            self._limit_s = None
 
     def cast(self, vote: Vote) -> None:
         self._ballot, self._round = self._send(vote), self._round + 1
@@ -53,7 +66,7 @@ class Ballots:
     def largest(self, number: int) -> int:
         """Return the largest number that any rank passes."""
         value = torch.tensor([number], dtype=torch.int64, device="cpu")
-        self._await(self._group and self._group.allreduce(value, dist.ReduceOp.MAX))
+        self._await(self._reduce(value, dist.ReduceOp.MAX))
         return int(value)
 
     def meet(self, name: str, wanted: Callable[[], bool] | None) -> str:
@@ -99,7 +112,14 @@ class Ballots:
 
     def _send(self, vote: Vote) -> tuple[Any, torch.Tensor, int]:
         sums = torch.tensor(vote, dtype=torch.int64, device="cpu")
-        return self._group and self._group.allreduce([sums]), sums, vote.step
+        return self._reduce(sums, dist.ReduceOp.SUM), sums, vote.step
+
+    def _reduce(self, values: torch.Tensor, operation: Any) -> Any:
+        options = dist.AllreduceOptions()
+        options.reduceOp = operation
+        if self._limit_s is not None:  # A call that is only abandoned would still block the exit of the process.
+            options.timeout = timedelta(seconds=self._limit_s)
+        return self._group and self._group.allreduce([values], options)
 
     def _result(self, work: Any, sums: torch.Tensor, step: int, late: str = _LATE) -> Vote:
         self._await(work, late)
@@ -119,4 +139,6 @@ class Ballots:
                 work.wait()
         except RuntimeError as error:  # Scripts may catch PyTorch's type.
             cause = f"has exited, or {late} within the timeout of init_process_group"
+            if self._limit_s is not None:
+                cause = f"has exited, or has not left the loop within {self._limit_s:g} s; {SAME_STEPS}"
             raise type(error)(f"another rank of run {self._name!r} {cause}. PyTorch reported: {error}") from error

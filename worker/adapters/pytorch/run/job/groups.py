@@ -18,7 +18,7 @@ from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 _UPLOAD_TIMEOUT = timedelta(days=1)
 """One rank's upload may take far longer than another's. Each rank notices when its own upload stalls."""
-_RELEASE = "0.8"
+_RELEASE = "0.13"
 """Change this when the ranks' collective calls change, because ranks with different calls would hang."""
 
 

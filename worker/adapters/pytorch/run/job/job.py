@@ -8,12 +8,13 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from paramserver.worker.adapters.pytorch.resume import missing
 from paramserver.worker.adapters.pytorch.resume.probe import Probe
-from paramserver.worker.adapters.pytorch.run.job import groups
+from paramserver.worker.adapters.pytorch.run.job import groups, outcome
 from paramserver.worker.adapters.pytorch.run.job.ballots import SAME_STEPS, Ballots
 from paramserver.worker.adapters.pytorch.run.job.decision import Action, Vote, convenes, decide, is_scheduled
 from paramserver.worker.adapters.pytorch.run.job.loader_shield import SIGNALS
@@ -38,6 +39,8 @@ from paramserver.worker.publish.runs.manifest import Manifest, Position
 log = logging.getLogger("paramserver")
 
 CLOSE_S = 2.0
+LEAVE_S = 60.0
+"""How long a rank that has left its loop early waits for the others, which may be waiting for it in the next step."""
 _open: dict[tuple[str, frozenset[str]], Job] = {}
 """The jobs of this process, by their name and their servers or storage."""
 
@@ -55,18 +58,23 @@ class Job:
         timeout: float,
         accept_changes: bool = False,
         options: Options = Options(),  # noqa: B008
+        exact: bool = True,
     ) -> None:
         """Open the run's newest version as `stored`."""
         require("Run", "torch", oldest="2.9")
         check_arguments(name, every, timeout)
         self.name, self._every, self._timeout = name, every, timeout
+        self.exact = exact
+        """Whether state that a restart is known to lack is an error."""
+        self.needs_rates = False
+        """Whether other rates in the resumed step are an error. A framework stores all its schedulers."""
         self.expects_rates = True
         """Whether the resumed step should have the learning rates that it had before."""
         self.replaced = False
         """Whether a later job of this process has taken over the run."""
         self._thread, self._checks = threading.current_thread(), True
         self.before_close: Callable[[], None] = lambda: None
-        self.flush_requested = False
+        self.flush_requested = self.has_milestone = self._leaving = self._warned_of_optimizer = False
         self.signalled: int | None = None
         """The step that was copied after a signal, while the next step runs to give that version its record."""
         self.pause_s = 0.0
@@ -116,7 +124,8 @@ class Job:
         for name in sorted(targets.keys() & set(extra or ())):
             raise InvalidArgument(f"the framework already stores an object named {name!r}", "choose another name")
         targets, group, opened = {**targets, **(extra or {})}, self.group, self._opened
-        self.state = state = RunState({name: one for name, one in targets.items() if one is not None}, self._closing)
+        given = {name: one for name, one in targets.items() if one is not None}
+        self.state = state = RunState(given, self._closing, exact=self.exact)
         self._targets, self._probe = targets, Probe.if_rehearsing(self.name)
         optimizers = {name: one.optimizer for name, one in state.optimizers.items()}
         self._witness = Witness(state.gradients, optimizers, group.index)
@@ -176,14 +185,12 @@ class Job:
         self.pulse.beat()
         if last and step == self._reached:  # The job has stopped within a step, which must not be recorded.
             self._witness.stop()
-        self._witness.step_ended()
+        self._witness.step_ended(needs_rates=self.needs_rates)
         for one in self.state.modules.values() if step > self._reached else ():
             one.attributes.step_ended()
         self._reached = step
         self._local.step_ended()
-        if self._checks:  # The first version may be hours away.
-            self._checks = False
-            self._copier.check()
+        self._check_state(last=last, ready=ready)
         if self._probe is not None and not self.ballots.largest(not ready):
             self._probe.record(step, self.durable_step, position.get("epoch") or 0, self._targets, {})
             if self._probe.needs_stored(step):
@@ -192,13 +199,15 @@ class Job:
                 self._probe.reach(step)
         self._pacer.step_ended(now := time.monotonic(), self._local.background_s)
         previous, scheduled = self.ballots.count(), is_scheduled(step, self._copied, self._every)
+        if previous.last:  # The ranks that have ended will not vote again.
+            raise self._ended_unevenly(previous)
         if previous.step and not previous.uploading:
             self._uploads.collect()
         self.ballots.cast(own := self._vote(step, now, last=last, ready=ready))
         current = self.ballots.count() if own.hurried or convenes(previous, scheduled) else Vote()
         action = decide(previous, current, self.group.size, scheduled)
         if action is Action.FAIL:
-            raise FailedPrecondition(f"only some ranks of run {self.name!r} ended at step {step}", SAME_STEPS)
+            raise self._ended_unevenly(current)
         if action is Action.WAIT or self.signalled is not None:
             self._local.wait(abandon=True)  # The durable version comes first.
         if action is Action.WAIT:
@@ -211,6 +220,37 @@ class Job:
         elif action is Action.UPLOAD and self._uploads.make_way():
             self._store(step, position, watch=True)
             self.ballots.replace(current._replace(uploading=1))
+
+    def _ended_unevenly(self, votes: Vote) -> FailedPrecondition:
+        step = votes.step // self.group.size
+        return FailedPrecondition(f"only some ranks of run {self.name!r} ended at step {step}", SAME_STEPS)
+
+    def _check_state(self, *, last: bool, ready: bool) -> None:
+        """Raise if a restart would lack state. That must not cost a finished job its result."""
+        exact, gradients = self.exact and not last, self.state.gradients
+        if self._checks:  # The first version may be hours away.
+            self._checks = False
+            with missing.rejected(exact):
+                self._copier.check()
+        if gradients.unstored and (exact or not self._warned_of_optimizer):
+            self._warned_of_optimizer = True
+            cause = f"the optimizer {gradients.unstored} was not passed to Run, so a restart loses its state"
+            missing.report(cause, "create it before Run, and pass it", exact=exact)
+        if ready:
+            gradients.step_ended()
+
+    @contextlib.contextmanager
+    def leaving(self, *, patient: bool) -> Iterator[None]:
+        """Surround the last boundary of a loop that the script has left early, and that other ranks may not leave.
+
+        If `patient`, the others wait longer for rank 0, which often evaluates or saves before it leaves.
+        """
+        self._leaving = True
+        try:
+            with self.ballots.limited(self._timeout if patient and not self.group.leads else LEAVE_S):
+                yield
+        finally:
+            self._leaving = False
 
     def _vote(self, step: int, now: float, *, last: bool, ready: bool) -> Vote:
         paces, copies = self._every is None and self.group.leads, self._local.slots is not None
@@ -253,7 +293,8 @@ class Job:
             return
         self._local.wait()  # The capture's collective calls then prove that all mirrors have arrived.
         began = time.monotonic()
-        share = self._copier.capture(step, durable=durable)
+        with missing.rejected(self.exact and watch):  # A version that the script waits for is stored regardless.
+            share = self._copier.capture(step, durable=durable)
         self.pause_s = time.monotonic() - began
         self._pacer.paused(began + self._local.reserve_s, self.pause_s - self._local.reserve_s)
         if share is None:
@@ -296,18 +337,31 @@ class Job:
             self._store(step, position, watch=False, label=label)
         self._uploads.finish(self.group, deadline)
         self._note_unstored(step if ending else 0)
+        if step <= self.durable_step:
+            self.forget_failure()
+        elif (votes.last or self.notices.are_handled()) and (self._leaving or not requested):
+            self.fail_at_exit(self.unstored(step))  # A script's signal handler may exit with 0 too.
         for number, count in zip(SIGNALS, (votes.sigusr1, votes.sigterm), strict=True):
-            if count:
+            if count and not self._leaving:  # `leave_loop` passes the signal on, because a `break` cannot raise.
                 if self.group.leads:
                     log.warning("run %r received %s; step %d is stored", self.name, number.name, self.durable_step)
                 self.notices.deliver(number)
         self.signalled = None
-        if requested and self._uploads.error:
+        if requested and self._uploads.error and not self._leaving:
             raise self._uploads.error
 
+    def unstored(self, step: int) -> str:
+        return f"run {self.name!r} did not store its final step, {step}; its newest version is step {self.durable_step}"
+
     def _note_unstored(self, step: int) -> None:
-        text = f"run {self.name!r} did not store its final step, {step}; its newest version is step {self.durable_step}"
-        leave_note(self.name, text if step > self.durable_step else None)
+        leave_note(self.name, self.unstored(step) if step > self.durable_step else None)
+
+    def fail_at_exit(self, cause: str, result: str = "final step") -> None:
+        """Let the script finish, and then make the process fail because this result is missing."""
+        outcome.fail_at_exit((self.name, self.destination.place, result), cause)
+
+    def forget_failure(self) -> None:
+        outcome.forget((self.name, self.destination.place, "final step"))
 
     def keep(self, request: Request, step: int, position: Mapping[str, Any], *, repeated: bool = False) -> None:
         """Store a milestone now. `step` and `position` are those that the next boundary is expected to have."""
@@ -316,6 +370,7 @@ class Job:
             return self._draft(step, position, self._copier.capture_aside(step, group))
 
         self._milestones.keep(request, step, copy, self._await_upload, repeated=repeated)
+        self.has_milestone = True
 
     def _await_upload(self) -> Exception | None:
         if self._uploads.current is not None:

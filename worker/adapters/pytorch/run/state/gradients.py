@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
@@ -13,8 +12,6 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.process_group import local_part
 from paramserver.worker.adapters.pytorch.resume.objects import State, Stateful
-
-log = logging.getLogger("paramserver")
 
 
 class Gradients(Stateful):
@@ -28,6 +25,11 @@ class Gradients(Stateful):
         self._stored = len(optimizers)
         self.on_step: Callable[[], None] = lambda: None
         self.observe: Callable[[torch.optim.Optimizer], None] = lambda _: None
+        self._created_at = weakref.WeakKeyDictionary[torch.optim.Optimizer, int]()
+        """For each optimizer that is not stored, the number of boundaries before its first step."""
+        self._boundaries = 0
+        self.unstored: str | None = None
+        """The class of an optimizer that is not stored, although it has carried its state over a boundary."""
         self._used: dict[int, list[tuple[torch.Tensor, weakref.ref[torch.Tensor], int]]] = {}
         """For each optimizer, two of the gradients of its last step, with their version counters."""
         self.close = register_optimizer_step_post_hook(self._after_step).remove
@@ -35,6 +37,8 @@ class Gradients(Stateful):
     def _after_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
         if id(optimizer) not in self._used and not self._adopt(optimizer):
             return
+        if optimizer.state and self._created_at.get(optimizer, self._boundaries) < self._boundaries:
+            self.unstored = type(optimizer).__name__
         groups = optimizer.param_groups
         ends = (_with_gradient(groups, step) for step in (1, -1))
         self._used[id(optimizer)] = [
@@ -48,13 +52,16 @@ class Gradients(Stateful):
             return True
         if self._ids and self._ids.isdisjoint(map(id, _parameters(optimizer))):
             return False
-        if len(self.optimizers) == self._stored and self._ids and (self._stored or optimizer.state):
-            message = "the optimizer %s was not passed to Run, so a restart loses its state; create it before Run"
-            log.warning(message, type(optimizer).__name__)
+        if self._ids:
+            self._created_at.setdefault(optimizer, self._boundaries)
         for old in self.optimizers[self._stored + 7 :]:  # A script may create one in every iteration.
             self._used.pop(id(old), None)
         self.optimizers[self._stored + 7 :] = [optimizer]
         return True
+
+    def step_ended(self) -> None:
+        """Note a boundary at which a version could be stored."""
+        self._boundaries += 1
 
     def pending(self) -> dict[str, torch.Tensor]:
         """Return the gradients that have changed since the last step of their optimizer."""

@@ -16,7 +16,7 @@ from typing import Any
 import torch
 
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup, is_sharded, local_part
-from paramserver.worker.adapters.pytorch.resume import resizing
+from paramserver.worker.adapters.pytorch.resume import missing, resizing
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState, base_loader
 from paramserver.worker.adapters.pytorch.resume.objects import GlobalRandomState, ObjectState, State, Stateful
 from paramserver.worker.adapters.pytorch.resume.values import GENERATORS, has_state_dict, is_home_made
@@ -42,13 +42,16 @@ ACCEPT = "to continue the run with this change, pass accept_changes=True; for a 
 
 
 class RunState:
-    def __init__(self, targets: Mapping[str, Any], closing: contextlib.ExitStack) -> None:
-        """Wrap the script's objects until `closing` ends. All ranks must call this together. Raises InvalidArgument."""
+    def __init__(self, targets: Mapping[str, Any], closing: contextlib.ExitStack, *, exact: bool) -> None:
+        """Wrap the script's objects until `closing` ends. All ranks must call this together. Raises InvalidArgument.
+
+        With `exact`, a restart raises instead of continuing without a part of the state.
+        """
         for name, target in targets.items():
             check_kind(name, target)
             if name in _RESERVED:
                 raise InvalidArgument(f"Run({name}=...) uses a reserved name", "Run stores this value automatically")
-        self.targets = targets
+        self.targets, self._exact = targets, exact
         nets = {name: one for name, one in targets.items() if isinstance(one, torch.nn.Module)}
         trained = {one for net in nets.values() for one in net.parameters() if one.requires_grad}
         others = set(map(id, targets.values()))
@@ -108,6 +111,9 @@ class RunState:
             if not used and (_wraps_loader(one) or (name in self._plain and _is_iterable(one))):
                 key = f".{name}" if name in self._plain else name
                 found[key] = closing.enter_context(contextlib.closing(LoaderState(name, one)))
+                found[key].keeps_buffer = self._exact
+                if name in self._plain:
+                    self._plain[name].is_replayed = True
         return found
 
     def _inner(self, name: str, kind: type) -> list[Any]:
@@ -177,6 +183,8 @@ class RunState:
                     and not resized
                 ):
                     changed(cause, allowed=not description["facts"]["pass"])
+                if name in self.loaders and resized and self._exact and not accept:
+                    check_resized(run, self.loaders[name], description["facts"], ranks)
                 if not (one.per_rank and group.index >= ranks) and not (name == GRADIENTS and resized):
                     copied = self.modules[name].parameters if name in self.modules else ()
                     plans[name] = stored.plan(name, one.templates(description), self._device, copied)
@@ -239,7 +247,8 @@ class RunState:
         self._held = {name: copy.deepcopy(self._loaded[name]) for name in {BUCKETS, *again} & self._loaded.keys()}
         for name, one in self.objects.items():
             if name in self._loaded and name not in self.loaders and name not in (GRADIENTS, RANDOM):
-                one.set(self._loaded.pop(name))
+                with missing.rejected(self._exact):
+                    one.set(self._loaded.pop(name))
         for change in (own for own in self._changes if own.name in self._plain and isinstance(own.key, tuple)):
             changes.set_groups(self._inner(change.name, torch.optim.Optimizer)[0].param_groups, [change])
         changes.trained.update(self.gradients.optimizers)
@@ -305,6 +314,13 @@ class RunState:
             if name in self._loaded:
                 self.objects[name].set(self._loaded[name])
         self._loaded = {}
+
+
+def check_resized(run: str, loader: LoaderState, facts: Mapping[str, Any], ranks: int) -> None:
+    """Raise SpecMismatch if this job would skip samples of the epoch that another number of ranks has stored."""
+    if cause := resizing.skipping(loader, facts, ranks):
+        hint = f"finish the epoch with {ranks} ranks, or pass exact_resume=False to accept that"
+        raise SpecMismatch(f"run {run!r} cannot resume: {cause}", hint)
 
 
 def _is_iterable(target: Any) -> bool:

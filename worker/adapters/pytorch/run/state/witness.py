@@ -13,6 +13,7 @@ import torch
 from paramserver.common.checksum import digest
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.fingerprint import fingerprint
+from paramserver.worker.adapters.pytorch.resume import missing
 from paramserver.worker.adapters.pytorch.resume.nested import is_readable, tensors_in
 from paramserver.worker.adapters.pytorch.resume.random_state import random_state
 from paramserver.worker.adapters.pytorch.run.state.gradients import Gradients
@@ -75,16 +76,22 @@ class Witness:
                 self._seen.setdefault(f"{_RATE} of {name}", ", ".join(rates))
             self._result.stepped(optimizer)
 
-    def step_ended(self) -> None:
+    def step_ended(self, *, needs_rates: bool = False) -> None:
+        """With `needs_rates`, raise if the learning rates differ. Any other difference may be rounding or chance."""
         if self._result is not None:
             self.stepped()
             self._seen |= self._result.summary()
-            self.stop()
+            self.stop(needs_rates=needs_rates)
 
-    def stop(self) -> None:
+    def stop(self, *, needs_rates: bool = False) -> None:
         (step, expected), self._expected, self._result = self._expected, (0, {}), None
         self._done.set()
-        if found := _differences(expected, self._seen):
+        found = _differences(expected, self._seen)
+        if needs_rates and (rates := [one for one in found if one.startswith(_RATE)]):
+            cause = f"step {step} differs from the same step before the restart, in {', '.join(rates)}"
+            remedy = "pass the scheduler to Run, or pass accept_changes=True if you have changed the schedule"
+            missing.report(cause, remedy, exact=True)
+        if found:
             message = "step %d on rank %d differs from the same step before the restart, in %s; pass every loader, "
             message += "module and other object that it depends on to Run"
             log.warning(message, step, self._rank, ", ".join(found))
