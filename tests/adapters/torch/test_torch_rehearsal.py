@@ -48,6 +48,7 @@ WITH_RUN = {
     "DistributedOptimizer(both, net, name=options.name) as optimizer": "contextlib.ExitStack() as stack",
     "torch.manual_seed(1 + (optimizer.model.rank or 0))": "optimizer = torch.optim.AdamW(net.parameters())",
     "optimizer.track(": "stack.callback(lambda: run.close()); run = Run(options.name, net=net, optimizer=optimizer, ",
+    "Run(options.name, ": "Run(options.name, exact_resume=False, ",  # Run itself would reject a missing scheduler.
     "optimizer.model.steps": "run.steps",
 }
 ACCEPTING = {"net, name=options.name)": "net, name=options.name, exact_resume=False)"}

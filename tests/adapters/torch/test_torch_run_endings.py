@@ -216,7 +216,9 @@ def test_a_marked_loop_without_its_last_boundary_is_no_success(tmp_path, exit_fa
 
 
 SCRIPT = """
-import multiprocessing, os, sys, torch, paramserver.torch
+import multiprocessing, os, runpy, sys, torch, paramserver.torch
+if "PARAMSERVER_TEST_MUTATION" in os.environ:
+    runpy.run_module("tests.mutations.startup.sitecustomize")
 def main(ending):
     global results
     results = open("results", "w")
