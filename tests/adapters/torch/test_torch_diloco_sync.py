@@ -262,6 +262,7 @@ def test_a_new_worker_continues_the_learning_rate_schedule_through_accelerate(ru
         net, rates = Net(), []
         net, inner = accelerate.Accelerator(cpu=True).prepare(net, sgd(net))
         with DiLoCo(net, inner, sync_every=4, fragments=2, **run) as diloco:
+            assert [model.spec.internal for model in diloco.models] == [True, True], "a token would not cover them"
             scheduler = torch.optim.lr_scheduler.LambdaLR(inner, lambda _: 1 / (1 + diloco.global_step))
             for number in diloco.steps(rounds=rounds):
                 rates.append(inner.param_groups[0]["lr"])

@@ -79,6 +79,7 @@ def test_broadcast_buffers_copies_rank_0s_buffers_once() -> None:
     def run(rank: int) -> None:
         with client_of(cluster) as client, optimizer_of(client, nets[rank], rank=rank, ranks=2) as optimizer:
             optimizer.broadcast_buffers(nets[rank])
+            assert client.describe(f"{optimizer.model.name}.buffers").spec.internal, "a token would not cover it"
             buffers[rank] = {name: value.clone() for name, value in nets[rank].named_buffers()}
             standard_step(nets[rank], optimizer, rank)
 

@@ -93,7 +93,7 @@ class ModelCreator:
         the result of `changes`, so it records them.
         """
         asked = replace(spec.named(name), history=(Entry(0, changes),) if changes else ())
-        if asked.mode is Mode.ROUNDS and needs_record(asked):
+        if needs_record(asked):
             asked = replace(asked, internal=composed(name) in self._internal)
         try:
             judged(Layout(asked))

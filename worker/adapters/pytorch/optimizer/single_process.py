@@ -192,8 +192,10 @@ class SingleProcess(Participant):
                 raise InvalidArgument(
                     f"buffer {one!r}: expected values that float32 can represent, received {buffers[one].dtype}"
                 )
+        name = f"{self.model.name}.buffers"
+        self.client._creator.declare_internal(name)
         with self.client.model(
-            f"{self.model.name}.buffers",
+            name,
             {one: tuple(value.shape) for one, value in values.items()},
             optimizer=sgd(1.0),
             initial={one: value.numpy() for one, value in values.items()} if self.model.rank == 0 else None,
