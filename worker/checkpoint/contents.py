@@ -398,6 +398,7 @@ def _spec_to_json(spec: ModelSpec) -> dict[str, Any]:
         **({"tables": [_table_to_json(spec, table) for table in spec.tables]} if spec.tables else {}),
         **(_groups_to_json(spec) if spec.param_groups else {}),
         **({} if spec.history is None else {"history": spec.history}),
+        **({} if spec.internal is None else {"internal": spec.internal}),
     }
 
 
@@ -450,4 +451,5 @@ def _spec_from_json(said: Mapping[str, Any]) -> ModelSpec:
         staleness=int(said.get("staleness", 0)),
         tables=tuple(TableSpec.from_json(json.dumps(table)) for table in said.get("tables", ())),
         history=history.from_json(json.dumps(said["history"])) if "history" in said else None,
+        internal=bool(said["internal"]) if "internal" in said else None,
     )
