@@ -42,9 +42,9 @@ def test_a_table_grows_while_it_trains_and_when_it_is_loaded(cluster, client, tm
         assert np.array_equal(large, small - 2)
         client.load(model.save(tmp_path / "large.npz").path, name="copy")
     assert np.array_equal(client.model("copy").tables["ids"].lookup(twice)[:, 0], large)
-    client.load(path)
+    client.load(path, replace=True)
     assert cluster.command("model", "load", path, "--name", "new", "--max-rows", "ids=70000").returncode == 0
-    client.load(path, name="copy", max_rows={"ids": 60_000})
+    client.load(path, name="copy", max_rows={"ids": 60_000}, replace=True)
     for name, max_rows, buckets in (("growing", 50_000, 1), ("new", 70_000, 4), ("copy", 60_000, 1)):
         with client.model(name, rank=0) as model:
             assert (model.spec.tables[0].max_rows, model.spec.tables[0].buckets) == (max_rows, buckets)

@@ -165,7 +165,7 @@ def test_serve_is_not_ready_when_its_rows_are_gone(cluster, client, tmp_path, po
     command += ["--listen", f"127.0.0.1:{port}", "--servers", cluster.endpoints]
     child = cluster.start_child("replaced", command, {"PYTHONPATH": str(tmp_path)})
     await_ready(child)
-    client.load(tmp_path / "rejected.npz")
+    client.load(tmp_path / "rejected.npz", replace=True)
 
     def readiness():
         with contextlib.closing(http.client.HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
