@@ -144,7 +144,7 @@ def test_a_change_keeps_rows_state_and_step(client, tmp_path, unnamed):
     client.load(tmp_path / "after.npz", name=(loaded := next(NAMES)))
     for target, steps in ((name, 0), (loaded, 1)):
         with opened(client, again := Net("buyer", "item", "city", "age", size=12), target, change=change) as optimizer:
-            for _ in range(steps):
+            for _ in range(optimizer.model.step, optimizer.model.step + steps):
                 step(again, optimizer)
             assert torch.equal(again(KEYS), trained)
 
@@ -258,6 +258,7 @@ def test_a_change_keeps_frozen_tables_and_gives_one_table_expiry(client):
         net.sparse.embedding_bags[one].requires_grad_(False)
     adagrad = torch.optim.Adagrad([one for one in net.parameters() if one.requires_grad], 0.1, weight_decay=0.1)
     with DistributedOptimizer(adagrad, net, name=name, servers=client, change=Change(fresh=["mix"])) as optimizer:
+        assert optimizer.model.step == 1
         step(net, optimizer)
         assert before.items() < (before := rows(optimizer)).items()
     net = Net("user", "item", "city", expire_after_steps={"user": 5})
@@ -291,7 +292,7 @@ def test_a_fresh_dense_layer_trains_as_with_a_new_pytorch_optimizer(client, monk
     train(expected, plain)
     train(expected, plain)
     for change in (None, Change(fresh=["1"]), Change(fresh=["1"])):
-        options = {"name": name, "servers": client, "change": change, "update_on": place}
+        options = {"name": name, "servers": client, "change": change, "update_on": place, "exact_resume": False}
         with DistributedOptimizer(make((net := layers()).parameters()), net, **options) as optimizer:
             train(net, optimizer)
     torch.testing.assert_close(net.state_dict(), expected.state_dict())
