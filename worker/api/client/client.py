@@ -459,8 +459,8 @@ class Client(ClientLocks, ModelAdmin):
             weights_codec: The encoding of the weights that this handle receives. The servers keep float32.
             clip_norm: Scale this rank's gradient down to this Euclidean norm before sending it.
             reject_norm: Raise `NormTooLarge` if the norm of this rank's gradient is greater.
-            frozen: Names of tensors for which this handle pushes no gradients. Their weights never change if all ranks
-                freeze them from the first step.
+            frozen: Names of tensors for which this handle pushes no gradients. Their weights and optimizer state stay
+                unchanged while all ranks freeze them.
             timeout: Seconds. The default is the client's timeout.
             max_grad_norm: The servers clip the mean gradient of all ranks to this global norm, and `Model.grad_norm`
                 reports the norm. All ranks must pass the same value. This option needs parameter groups. If you define

@@ -405,9 +405,8 @@ class Model:
                 copied, unless they are `Tensors` such as those of `buffer()`, which must not change until the step is
                 done. If None, the sum from `accumulate` is pushed.
             step: If given, it must equal `self.step`.
-            partial: Allow missing tensors. With parameter groups, a tensor stays unchanged if no rank pushes a gradient
-                for it, as in PyTorch. Without parameter groups, missing gradients count as zeros. However, a block
-                stays unchanged if no rank pushes a gradient for any of its tensors.
+            partial: Allow missing tensors. A tensor and its optimizer state stay unchanged if no rank pushes a gradient
+                for it, as in PyTorch.
             timeout: Seconds until the future raises `DeadlineExceeded`. The default is the client's timeout. After a
                 timeout, `wait()` continues the step.
             out: As in `pull`. Do not read it until the step is done.
@@ -649,7 +648,8 @@ class Model:
             weight: The weight in the mean, an integer from 1 to 2^24. It is usually the number of local steps.
             of_round: If given, it must equal `self.round`.
             timeout: Seconds. The default is the client's timeout. Allow more than the duration of a round, because a
-                late member waits for the next round to begin. After a timeout you can repeat the call.
+                member waits for slower ones, and a late member for the next round. If you have set no timeout, the wait
+                for live members does not count. After a timeout you can repeat the call.
             buffers: The current values of the model's buffers. The servers take the weighted mean of float arrays. They
                 take integer and boolean arrays from the member with the lowest number.
 
