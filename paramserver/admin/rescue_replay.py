@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from dataclasses import field, replace
+from itertools import groupby
 from typing import Any, NamedTuple
 
 from paramserver.consensus.core.dataclass import dataclass
@@ -16,7 +17,7 @@ from paramserver.server.shard.machine.errors import MalformedCommand
 from paramserver.server.shard.machine.kinds import decode
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.rank_values import PutState
-from paramserver.server.shard.machine.results import BlockResults, Updated
+from paramserver.server.shard.machine.results import BlockResults, RejectedRows, Updated
 from paramserver.server.shard.machine.tables.shard import TableShard
 
 
@@ -77,8 +78,8 @@ class ReplayedGroup(ShardMachine):
             command = decode(entry.payload)
         except MalformedCommand:
             return None
-        if isinstance(command, PushBatch):  # A limit can lie between two of its pushes.
-            return [self.apply(replace(entry, payload=push)) for push in split_batch(entry.payload)]
+        if isinstance(command, PushBatch):
+            return self._apply_separately(entry)
         if self._is_beyond_limit(command):
             return None
         edits_before = self._edits(command.model)
@@ -90,6 +91,20 @@ class ReplayedGroup(ShardMachine):
             if isinstance(one, Updated) and self.shards[one.model].info.create.spec.mode.asynchronous:
                 changes.append(Push(one.block, one.contributors.bit_length() - 1, one.step))
         return result
+
+    def _apply_separately(self, batch: Entry) -> list[Any]:
+        """Apply the commands of a batch one by one, because a limit can lie between two of its pushes.
+
+        As on the servers, a bundle's rows come first, and its other blocks are omitted if they do not fit (T14).
+        """
+        results = []
+        commands = [(decode(payload), payload) for payload in split_batch(batch.payload)]
+        for _, bundle in groupby(commands, lambda one: getattr(one[0], "contributors", None)):
+            for _, payload in sorted(bundle, key=lambda one: -getattr(one[0], "block", 0)):
+                results.append(self.apply(replace(batch, payload=payload)))
+                if isinstance(results[-1], RejectedRows):
+                    break
+        return results
 
     def has_passed(self, model: int, limit: Limit) -> bool:
         """Return whether a replay with this limit would give the model another state."""

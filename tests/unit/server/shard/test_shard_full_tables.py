@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver.admin.rescue_replay import ReplayedGroup
 from paramserver.common.checksum import crc32c
 from paramserver.model.spec import Mode
 from paramserver.numerics.tables.batches import summed
@@ -69,6 +70,14 @@ def test_an_entry_applies_only_the_bundles_that_fit():
     assert [one.contributors for one in results if isinstance(one, RejectedRows)] == [0b010]
     shard = machine.shards[kit.MODEL]
     assert ([one.clocks for one in shard.block_versions], shard.stores[0].counters.rejected) == ([(1, 0, 1)] * 2, 0)
+
+
+def test_a_rescue_omits_the_same_bundles_as_the_servers():
+    machine, replayed = machine_with(CHECK_ROOM), ReplayedGroup(1, {})
+    replayed.restore(iter([memoryview(b"".join(map(bytes, machine.snapshot())))]))
+    commands = [one for at, keys in enumerate((range(7), range(5, 12), range(10))) for one in bundle(machine, at, keys)]
+    replayed.apply(kit.as_entry(encode_batch(commands, BUNDLES)))
+    assert [one.clocks for one in replayed.shards[kit.MODEL].block_versions] == [(1, 0, 1)] * 2
 
 
 def test_an_entry_before_the_command_that_checks_room_still_drops_keys():
