@@ -1,4 +1,4 @@
-"""Measures step times with a slow, lossy or busy link, a stalled worker, or processes of an older release.
+"""Measures step times with a slow, lossy or busy link, a stalled worker, or processes of the previous release.
 
 The bystander is the only worker of a second model, on its own host. Its step time shows whether a disturbance affects
 unrelated jobs.
@@ -22,7 +22,7 @@ from paramserver.lab.cluster import wait_for
 from paramserver.lab.hosts import Hosts
 
 SETTING = Setting(workers=4, servers=3, model_mb=12, mbit=200, block_bytes=512 << 10)
-RELEASE, COMMIT = "0.2.0", "8a74d9f"
+RELEASE, COMMIT = "0.12.0", "47fa3cdd"
 STEPS = 3
 TRICKLE_MBIT = 0.2
 
@@ -31,7 +31,7 @@ Row = dict[str, Any]
 
 @contextmanager
 def old_release() -> Iterator[Mapping[str, str]]:
-    """Yield the environment variables that make a process run the older release."""
+    """Yield the environment variables that make a process run the previous release."""
     with tempfile.TemporaryDirectory() as directory:
         with tarfile.open(ROOT / f"tests/compat/release-{COMMIT}.tar.xz") as stored:
             stored.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has no filters.

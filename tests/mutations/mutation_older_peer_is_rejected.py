@@ -7,7 +7,7 @@ from paramserver.consensus.transport.grpc.introduction import Introductions
 NAME = "older_peer_is_rejected"
 HAZARD = "41: an upgraded server cannot rejoin the servers of the previous release"
 CAUGHT_BY = [
-    "tests/process/test_process_upgrade.py::test_fault_33_rolling_upgrade_with_old_and_new_workers[previous]",
+    "tests/process/test_process_upgrade.py::test_fault_33_rolling_upgrade_with_old_and_new_workers",
 ]
 IN_SUBPROCESSES = True
 

@@ -1,4 +1,4 @@
-"""Recorded changes (T10 changes-once) and edits of rows (T8 edits-once) with commands, backups and older servers."""
+"""Recorded changes (T10 changes-once) and edits of rows (T8 edits-once) with commands and backups."""
 
 import asyncio
 import json
@@ -8,12 +8,10 @@ import pytest
 import paramserver
 from paramserver import Change, cli
 from paramserver.admin.backup_folder import BackupError, BackupWriter
-from paramserver.errors import FailedPrecondition, ParameterServerError
+from paramserver.errors import FailedPrecondition
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.processes.child import Child
 from paramserver.worker.api.model import changes as model_changes
 from paramserver.worker.checkpoint import files
-from tests.compat.archives import environment_of
 from tests.process.changes_helpers import COMPAT, NAMES, ROW, day, opened, step
 from tests.process.every_group import EveryGroupCluster
 
@@ -137,29 +135,3 @@ def test_a_checkpoint_of_version_8_has_a_history_and_two_cohorts():
     saved = files.read(COMPAT / "checkpoint-8.npz")
     assert [str(one) for one in saved.spec.history] == ["step 1: reset top (Change(fresh=['top'], name='first'))"]
     assert saved.scalars[0].tolist() == pytest.approx([0.9**2, 0.999**2, 0.9, 0.999])
-
-
-@pytest.mark.rotating(2, among="earlier releases")
-@pytest.mark.timeout(400)
-def test_servers_of_0_6_0_reject_only_what_needs_a_record(tmp_path):
-    options = ServerOptions(environment=environment_of("bf8fb775"))
-    old, named, tables = Change(fresh=["top"]), Change(fresh=["low"], name="low"), ["user", "city"]
-    with (
-        Cluster(folder=tmp_path / "cluster", options=options) as cluster,
-        paramserver.connect(cluster.endpoints, timeout=200) as client,
-    ):
-        day(client, "old", old)
-        assert day(client, "old", old, tables=tables) == {"low": 2, "top": 2}
-        table = client.model("old").tables["user"]
-        assert table.delete([1]) is None
-        with pytest.raises(FailedPrecondition, match="older version"):
-            table.contains([1])
-        for node, replaced in list(cluster.servers.items()):
-            with pytest.raises(ParameterServerError, match=r"recorded changes.*older version"):
-                opened(client, "old", [old, named], tables=tables)
-            assert cluster.command("health", "--wait", "100", "--without", str(node), timeout_s=200).returncode == 0
-            assert replaced.terminate(60) == 0
-            cluster.servers[node] = Child(replaced.name, replaced.command, replaced.log)
-            cluster.start_server(node)
-        assert cluster.command("health", "--wait", "100", timeout_s=200).returncode == 0
-        assert day(client, "old", [old, named], tables=tables) == {"low": 1, "top": 3}

@@ -24,7 +24,6 @@ from paramserver.net.tls import ACCESS_TOKEN
 from paramserver.processes.child import Child
 from paramserver.worker.api.client.client import waits_for_opening
 from paramserver.worker.errors import DeadlineExceeded
-from tests.compat.archives import environment_of
 from tests.process import tls_helpers
 from tests.process.metrics_helpers import samples
 from tests.process.small import SMALL
@@ -174,42 +173,6 @@ def test_one_server_with_the_variable_closes_a_new_cluster(tmp_path):
     with_settings(cluster, 2, PARAMSERVER_START_CLOSED="true")
     with cluster:
         assert Admin(list(cluster.addresses.values()), PATIENT_S).is_closed()
-
-
-@pytest.fixture
-def older():
-    """The environment of a process that runs release 0.6.0."""
-    return environment_of("bf8fb775")
-
-
-@pytest.mark.long
-def test_an_older_client_fails_clearly(tmp_path, older):
-    script = """
-import sys, numpy, paramserver
-initial = {"w": numpy.zeros(4, numpy.float32)}
-with paramserver.connect(sys.argv[1]) as client:
-    client.model("m", initial, optimizer=paramserver.sgd(0.1), rank=0, initial=initial, timeout=5)
-"""
-    with Cluster(1, folder=tmp_path, options=CLOSED) as cluster:
-        cluster.await_leaders(range(2))
-        client = cluster.start_child("client", [sys.executable, "-c", script, cluster.endpoints], older)
-        assert (client.wait(PATIENT_S), CLOSED_CAUSE in client.output()) == (1, True), client.output()
-
-
-@pytest.mark.long
-def test_an_older_server_cannot_found_a_closed_cluster(tmp_path, older):
-    """Such a server would serve workers if it led. Whichever node is rejected first exits."""
-    cluster = Cluster(2, folder=tmp_path, options=SMALL)
-    with_settings(cluster, 1, **older)
-    with_settings(cluster, 2, PARAMSERVER_START_CLOSED="true")
-    try:
-        for server in cluster.servers.values():
-            server.start()
-        ended = cluster.wait_for(lambda: next((one for one in cluster.servers.values() if not one.running), None), "it")
-        assert "does not support closed clusters" in ended.output()
-        assert not any("ready node" in one.output() for one in cluster.servers.values())
-    finally:
-        cluster.close()
 
 
 @pytest.mark.long

@@ -11,9 +11,9 @@ import pytest
 
 import paramserver
 from paramserver.cli import codes
-from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
+from paramserver.lab.cluster import Cluster, wait_for
 from paramserver.processes.child import Child
-from tests.compat.archives import environment_of
+from tests.compat.archives import environment_of, previous_release
 from tests.process.joining_helpers import PATIENT_S, Joiners, joiners, listed
 from tests.process.small import SMALL
 
@@ -79,15 +79,6 @@ def test_a_foreign_host_does_not_disturb_a_founding(fleet: Joiners) -> None:
         assert sorted(server.number() for server in servers) == [1, 2]
 
 
-def test_a_server_of_0_9_0_cannot_be_joined(fleet: Joiners) -> None:
-    """The new server names the cause and keeps waiting, because an upgrade may follow."""
-    older = environment_of("3beeab81")
-    with Cluster(1, options=ServerOptions(flags=SMALL.flags, environment=older)) as cluster:
-        waiting = fleet.start(cluster.endpoints)
-        waiting.await_output("it runs an older version, which does not support --join-cluster")
-        assert (waiting.is_untouched(), list(fleet.nodes(cluster.endpoints))) == (True, [cluster.endpoints])
-
-
 def test_a_restarted_worker_finds_the_successor_of_its_only_server(fleet: Joiners, tmp_path: Path) -> None:
     """The server is drained by its data directory, as in a shutdown script. The worker's `servers` names only it."""
     (old, *others), session = fleet.founded(3, "--groups=1"), tmp_path / "session"
@@ -123,13 +114,12 @@ def test_a_cluster_name_and_a_directory_keep_callers_from_another_cluster(fleet:
     assert production.address in fleet.run(both, "node", "list", "--cluster-name=production")
 
 
-@pytest.mark.rotating(2, among="earlier releases")
 @pytest.mark.timeout(300)
-def test_a_joined_cluster_of_0_10_0_upgrades_in_place_and_gains_a_name(fleet: Joiners, tmp_path: Path) -> None:
+def test_a_joined_cluster_upgrades_in_place_and_gains_a_name(fleet: Joiners, tmp_path: Path) -> None:
     """A worker trains between the restarts, and starts again each time with its session file. In the middle, a new
     server joins the mixed cluster.
     """
-    fleet.environment = environment_of("72ae5b25")
+    fleet.environment = environment_of(previous_release())
     servers, session = fleet.founded(3, "--groups=1"), tmp_path / "session"
     fleet.environment, everyone = {}, listed(servers)
     for step, old in enumerate(servers, start=1):

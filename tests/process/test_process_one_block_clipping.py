@@ -1,4 +1,4 @@
-"""A leader clips a model of one block without reporting its sum, which workers of 28eff081 must accept."""
+"""A leader clips a model of one block without reporting its sum, which old and new workers must accept."""
 
 import sys
 
@@ -6,7 +6,7 @@ import numpy as np
 
 import paramserver
 from paramserver.lab.cluster import Cluster, ServerOptions
-from tests.compat.archives import UNPACKED, environment_of
+from tests.compat.archives import UNPACKED, environment_of, previous_release
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
@@ -14,13 +14,10 @@ WORKER = """
 import sys
 import numpy as np
 import paramserver
+from paramserver.worker.api.model.model import steps_of
 
 servers, rank, release = sys.argv[1], int(sys.argv[2]), sys.argv[3]
 assert paramserver.__file__.startswith(release) == (rank == 0)
-if rank == 0:
-    from paramserver.worker.api.model import steps_of
-else:
-    from paramserver.worker.api.model.model import steps_of
 initial = {"w": np.zeros(2, np.float32)}
 with paramserver.connect(servers, timeout=100) as client, client.model(
     "clipped", initial, initial=initial, optimizer=paramserver.sgd(1.0), max_grad_norm=1.0, ranks=2, rank=rank
@@ -42,7 +39,7 @@ def test_an_older_and_a_current_worker_clip_identically_on_both_releases():
     """An old and a current worker train together, first on an old server and then on a current one. Both runs reach
     the expected weights and are bit-identical.
     """
-    releases, results = (environment_of("28eff081"), {}), []
+    releases, results = (environment_of(previous_release()), {}), []
     for release in releases:
         with Cluster(1, options=ServerOptions(flags=(*SMALL.flags, *CALM), environment=release)) as cluster:
             command = [sys.executable, "-c", WORKER, cluster.endpoints]

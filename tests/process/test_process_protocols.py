@@ -1,4 +1,4 @@
-"""Paxos on real servers, and clusters that mix protocols or releases (X5 one-protocol, X4 sound-log-is-usable)."""
+"""Paxos on real servers, and clusters that mix protocols (X5 one-protocol, X4 sound-log-is-usable)."""
 
 from __future__ import annotations
 
@@ -15,16 +15,17 @@ from paramserver.consensus.storage.filesystem import OsFileSystem
 from paramserver.consensus.storage.snapshots import SnapshotFiles
 from paramserver.lab.cluster import WAITING, Cluster, ServerOptions
 from paramserver.processes.ports import ReservedPorts
-from tests.compat.archives import environment_of, unpack
+from tests.compat.archives import unpack
 from tests.process.small import SMALL
 from tests.process.training import PATIENT_S
 
 COMPAT = Path(__file__).resolve().parents[1] / "compat"
 ONES = {"w": np.ones(4, np.float32)}
+RAFT = {"PARAMSERVER_PROTOCOL": "raft"}
 
 
 def options_for(protocol: str, *flags: str) -> ServerOptions:
-    """Select the protocol by environment variable, because a release without Paxos would reject the flag."""
+    """Select the protocol by environment variable, so that a test can start the same command with the other one."""
     return ServerOptions(flags=(*SMALL.flags, "--groups", "1", *flags), environment={"PARAMSERVER_PROTOCOL": protocol})
 
 
@@ -42,22 +43,8 @@ def cluster() -> Iterator[Cluster]:
         yield running
 
 
-@pytest.fixture
-def release() -> dict[str, str]:
-    """The environment of a server of 8a74d9f."""
-    return environment_of("8a74d9f")
-
-
-@pytest.fixture(params=["raft", "release"])
-def other(request: pytest.FixtureRequest) -> dict[str, str]:
-    """The environment of a server that does not run Paxos."""
-    return {"PARAMSERVER_PROTOCOL": "raft"} if request.param == "raft" else request.getfixturevalue("release")
-
-
-def test_paxos_fails_over_and_its_directory_requires_paxos(cluster: Cluster, release: dict[str, str]) -> None:
-    """Training survives a leader kill. Raft and an older release both reject that node's directory and leave it
-    intact.
-    """
+def test_paxos_fails_over_and_its_directory_requires_paxos(cluster: Cluster) -> None:
+    """Training survives a leader kill. Raft rejects that node's directory and leaves it intact."""
     with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
         model = open_model(client, "failover")
         model.push_pull(ONES).result()
@@ -65,26 +52,22 @@ def test_paxos_fails_over_and_its_directory_requires_paxos(cluster: Cluster, rel
         cluster.kill(leader)
         assert model.push_pull(ONES).result()["w"].tolist() == [-1.0] * 4
     before = files(cluster.data_folder(leader))
-    for environment, message in (
-        ({"PARAMSERVER_PROTOCOL": "raft"}, "runs paxos, not raft; start this node with --protocol paxos"),
-        (release, "identity has format 2"),
-    ):
-        server = cluster.start_child(f"wrong {len(message)}", cluster.servers[leader].command, environment)
-        assert server.wait(PATIENT_S) != 0
-        assert message in server.last_words()
+    server = cluster.start_child("wrong", cluster.servers[leader].command, RAFT)
+    assert server.wait(PATIENT_S) != 0
+    assert "runs paxos, not raft; start this node with --protocol paxos" in server.last_words()
     assert files(cluster.data_folder(leader)) == before
     cluster.start_server(leader)
     assert "protocol paxos" in cluster.command("status").stdout.splitlines()
     assert {node["protocol"] for node in json.loads(cluster.command("status", "--json").stdout)["nodes"]} == {"paxos"}
 
 
-def test_a_server_without_paxos_is_not_admitted(cluster: Cluster, other: dict[str, str], tmp_path: Path) -> None:
+def test_a_server_without_paxos_is_not_admitted(cluster: Cluster, tmp_path: Path) -> None:
     """`node add` fails for a server that runs Raft, and the error names both protocols."""
     command = list(cluster.servers[1].command)
     command[command.index("--node") + 1], command[command.index("--data-dir") + 1] = "4", str(tmp_path)
     with ReservedPorts(1) as ports:
         address = f"{ports.host}:{ports.numbers[0]}"
-        server = cluster.start_child(tmp_path.name, [*command, "--join", address], other)
+        server = cluster.start_child(tmp_path.name, [*command, "--join", address], RAFT)
         cluster.wait_for(lambda: WAITING in server.output(), "the new server to wait", PATIENT_S)
         result = cluster.command("node", "add", f"4={address}")
         server.kill()
@@ -92,12 +75,12 @@ def test_a_server_without_paxos_is_not_admitted(cluster: Cluster, other: dict[st
     assert "runs raft, but this cluster runs paxos" in result.stderr
 
 
-def test_a_mixed_first_start_fails_and_can_be_corrected(other: dict[str, str]) -> None:
+def test_a_mixed_first_start_fails_and_can_be_corrected() -> None:
     """Two new servers start with different protocols, and neither becomes ready. Restarting both with Paxos works."""
     mixed = Cluster(2, options=options_for("paxos"))
     try:
         mixed.servers[1].start()
-        servers = (mixed.servers[1], mixed.start_child("other", mixed.servers[2].command, other))
+        servers = (mixed.servers[1], mixed.start_child("other", mixed.servers[2].command, RAFT))
         ended = mixed.wait_for(
             lambda: next((server for server in servers if not server.running), None), "an exit", PATIENT_S
         )

@@ -7,7 +7,6 @@ import json
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +20,6 @@ from paramserver.errors import DeadlineExceeded, FailedPrecondition, InvalidArgu
 from paramserver.lab.cluster import Cluster
 from paramserver.model.versions import PARTS
 from paramserver.worker.push.engine import Engine
-from tests.compat.archives import environment_of
 from tests.process.training import STABLE_OPTIONS
 
 
@@ -235,23 +233,3 @@ def test_a_part_that_waits_is_sent_again_when_part_0_starts(cluster: Cluster) ->
                 publish_part(first, 0, 1, 1.0)
                 waiting.result()
         assert set(paramserver.Subscriber(client, "late").pull()) == {"w0", "w1"}
-
-
-@pytest.mark.timeout(200)
-def test_servers_of_8a74d9f_accept_parts_and_leftovers_are_reported(tmp_path: Path) -> None:
-    """An old server cannot discard a leftover part. A new publisher fails and suggests a rollback, which fixes it."""
-    older = replace(STABLE_OPTIONS, environment=environment_of("8a74d9f"))
-    with (
-        Cluster(1, folder=tmp_path / "cluster", options=older) as cluster,
-        paramserver.connect(cluster.endpoints, timeout=60) as client,
-        ThreadPoolExecutor(2) as threads,
-    ):
-        parts = [paramserver.Publisher(client, "old", part=(at, 2)) for at in range(2)]
-        list(threads.map(lambda at: publish_part(parts[at], at, 1, 1.0), range(2)))
-        for part in parts:
-            part.close()
-        leave_part_behind(client, "old", 1, 2)
-        with pytest.raises(FailedPrecondition, match=r"older version.*paramserver weights rollback old --to 1"):
-            paramserver.Publisher(client, "old", part=(0, 2))
-        assert entry.run(["weights", "rollback", "old", "--to", "1", "--servers", cluster.endpoints]) == 0
-        paramserver.Publisher(client, "old", part=(0, 2)).close()

@@ -2,7 +2,6 @@
 
 import shutil
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -15,7 +14,6 @@ from paramserver.errors import InvalidArgument
 from paramserver.lab import usage
 from paramserver.lab.cluster import Cluster
 from paramserver.processes.child import Child
-from tests.compat.archives import environment_of
 from tests.process.membership_helpers import nodes_by_group, run_command
 from tests.process.training import PATIENT_S, STABLE_OPTIONS, Training
 
@@ -108,9 +106,9 @@ def test_a_model_that_cannot_fit_the_volume_is_rejected(tmp_path):
         client.model("m", ones, optimizer=paramserver.adamw(1e-3), initial=ones).close()
 
 
-def start(cluster, node, *flags, environment=None):
+def start(cluster, node, *flags):
     old = cluster.servers[node]
-    cluster.servers[node] = Child(old.name, [*old.command, *flags], old.log, environment=environment)
+    cluster.servers[node] = Child(old.name, [*old.command, *flags], old.log)
     cluster.start_server(node, wait=False)
 
 
@@ -132,21 +130,3 @@ def test_grow_to_applies_only_to_a_new_cluster(tmp_path):
             start(cluster, node, "--grow-to=12")
         cluster.wait_for(lambda: "waiting to be admitted" in cluster.servers[2].output(), "node 2", PATIENT_S)
         assert [cluster.status(node, timeout_s=PATIENT_S).cluster for node in (1, 2)] == [identity] * 2
-
-
-def test_rebalance_is_rejected_with_older_server(tmp_path):
-    """One of two servers runs release 652e0370. Whichever server leads, `rebalance` exits with 3 and gives the
-    cause.
-    """
-    older = environment_of("652e0370")
-    with Cluster(2, folder=tmp_path / "cluster", options=replace(STABLE_OPTIONS, environment=older)) as cluster:
-        cluster.terminate(2)
-        start(cluster, 2)
-        cluster.await_ready([2])
-        for leader in ("1", "2"):
-            transfer = partial(cluster.command, "group", "transfer", "0", "--to", leader)
-            cluster.wait_for(lambda transfer=transfer: not transfer().returncode, "a transfer", PATIENT_S)
-            result = cluster.command("rebalance")
-            assert (result.returncode, "is an older version, which cannot rebalance" in result.stderr) == (3, True), (
-                result
-            )

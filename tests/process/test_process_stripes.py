@@ -1,18 +1,13 @@
 """Striped models, staged sums and local updates through the NumPy API, on real servers."""
 
-import sys
-
 import numpy as np
 import pytest
 
 import paramserver
-from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.processes.child import Child
 from paramserver.worker.api.model.model import steps_of
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.transport.this_host import on_this_host
-from tests.compat.archives import environment_of
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
@@ -120,51 +115,3 @@ def test_local_reads_work_with_more_groups_than_servers(monkeypatch):
 
 def test_only_addresses_of_this_machine_are_local():
     assert on_this_host(["127.0.0.1:7101", "localhost:7102", "a..b:7103"]) == {"127.0.0.1:7101", "localhost:7102"}
-
-
-@pytest.mark.rotating(2, among="earlier releases")
-@pytest.mark.timeout(300)
-def test_stripes_begin_when_all_servers_of_652e0370_are_upgraded(tmp_path):
-    """Models are contiguous during a rolling upgrade, and new ones are striped after it. Both layouts train
-    identically, and an old client gets an upgrade hint for a striped model.
-    """
-    older = environment_of("652e0370")
-    options = ServerOptions(flags=(*SMALL.flags, *CALM), environment=older)
-    with Cluster(folder=tmp_path / "cluster", options=options) as cluster:
-        with paramserver.connect(cluster.endpoints, timeout=100) as client:
-            for node in cluster.servers:
-                with opened(client, "old") as model:
-                    train(model, node)
-                with (
-                    pytest.raises(errors.FailedPrecondition, match=r"local_update=True needs .* older version"),
-                    opened(client, f"mixed {node}", local_update=True) as model,
-                ):
-                    train(model, 1)
-                assert strides(client, f"mixed {node}") == {0}
-                if node == 1:
-                    client.save("old", tmp_path / "contiguous.npz")
-                healthy = cluster.command("health", "--wait", "60", "--without", str(node))
-                assert healthy.returncode == 0, healthy.stdout + healthy.stderr
-                replaced = cluster.servers[node]
-                assert replaced.terminate(60) == 0
-                cluster.servers[node] = Child(replaced.name, replaced.command, replaced.log)
-                cluster.start_server(node)
-            assert cluster.command("health", "--wait", "60").returncode == 0
-            expected = train(opened(client, "new"), 5)
-            assert train(opened(client, "old", local_update=True), 5) == expected
-            client.load(tmp_path / "contiguous.npz", name="loaded")
-            with opened(client, "loaded") as model:
-                train(model, 3)
-            client.save("loaded", tmp_path / "striped.npz")
-            assert train(opened(client, "loaded"), 5) == expected
-            assert [strides(client, name) for name in ("old", "new", "loaded")] == [{0}, {3}, {3}]
-            script = (
-                "import paramserver, sys; client = paramserver.connect(sys.argv[1]);"
-                "client.load(sys.argv[2], name='back');"
-                "client.model('new', paramserver.Spec.of(client.describe('new').spec))"
-            )
-            args = [sys.executable, "-c", script, cluster.endpoints, str(tmp_path / "striped.npz")]
-            old = cluster.start_child("old client", args, older)
-            assert old.wait(60) == 1
-            assert "upgrade the client" in old.last_words() + old.output()
-            assert (strides(client, "back"), train(opened(client, "back"), 5)) == ({0}, expected)

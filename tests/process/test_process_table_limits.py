@@ -1,4 +1,4 @@
-"""Raising `max_rows`, and the revised rules during an upgrade, on real servers."""
+"""Raising `max_rows` on real servers."""
 
 import json
 
@@ -7,10 +7,7 @@ import pytest
 
 import paramserver
 from paramserver import errors
-from paramserver.admin import status
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.processes.child import Child
-from tests.compat.archives import environment_of
 from tests.process.small import SMALL
 from tests.process.table_limits_helpers import KEYS, step, tables
 from tests.process.timeouts import CALM
@@ -71,50 +68,3 @@ def test_invalid_max_rows_and_growth_during_save_are_rejected(cluster, client, t
     client.grow("limits", {"ids": 200})
     with pytest.raises(errors.FailedPrecondition, match="raised during the save"):
         client._calls.start(saver.run_model(before, None, lambda *_: None), None, "save", saver.why).result()
-
-
-@pytest.mark.timeout(300)
-def test_new_table_rules_apply_once_all_servers_are_upgraded(tmp_path, caplog):
-    """During a rolling upgrade, FTRL weights scale with the rate and tables cannot grow. Both limits end after the
-    upgrade, and replicas agree in both phases.
-    """
-    older = ServerOptions(flags=FLAGS, environment=environment_of("652e0370"))
-    options = {"admit_after": 2, "expire_after_steps": 5, "buckets": 8}
-    spec, larger = (tables(max_rows, paramserver.ftrl(1.0), **options) for max_rows in (1000, 2000))
-
-    def upgrade(node):
-        assert cluster.command("health", "--wait", "60", "--without", str(node)).returncode == 0
-        replaced = cluster.servers[node]
-        assert replaced.terminate(60) == 0
-        cluster.servers[node] = Child(replaced.name, replaced.command, replaced.log)
-        cluster.start_server(node)
-
-    def halving(model):
-        """Return the factors by which the weights change when the learning rate is halved."""
-        before = step(model, KEYS.repeat(2), table_rates={"ids": 1.0})
-        return set((step(model, KEYS.repeat(2), 0.0, table_rates={"ids": 0.5}) / before).round(3).tolist())
-
-    def replicas_agree():
-        groups = [
-            group for node in status.reached(cluster.statuses(blocks=True)) for group in node.groups if group.group
-        ]
-        states = {(group.group, group.applied_index, group.blocks) for group in groups}
-        return (len(groups) == 3 * len(states) and all(group.blocks for group in groups)) or None
-
-    with Cluster(folder=tmp_path / "cluster", options=older) as cluster:
-        with paramserver.connect(cluster.endpoints, timeout=100) as client:
-            with client.model("upgraded", tables=spec, rank=0) as model:
-                for node in (1, 2):
-                    upgrade(node)
-                    assert halving(model) == {0.5}
-                with pytest.raises(errors.SpecMismatch, match="max_rows"):
-                    client.grow("upgraded", {"ids": 2000})
-                cluster.wait_for(replicas_agree, "equal replicas")
-                assert "follows the rules of an older version" in caplog.text
-                upgrade(3)
-            assert cluster.command("health", "--wait", "60").returncode == 0
-            with client.model("upgraded", tables=larger, rank=0) as model:
-                assert halving(model) == {1.0}
-                cluster.wait_for(replicas_agree, "equal replicas")
-                cluster.kill(1)
-                assert halving(model) == {1.0}

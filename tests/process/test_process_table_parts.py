@@ -16,7 +16,7 @@ from paramserver.lab.cluster import PARAMSERVER, Cluster, ServerOptions
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.concurrency import within
 from paramserver.worker.transport.retry import TRANSFERRED
-from tests.compat.archives import environment_of
+from tests.compat.archives import environment_of, previous_release
 from tests.process import table_training
 from tests.process.membership_helpers import run_command
 from tests.process.small import SMALL
@@ -51,7 +51,6 @@ def expected(alone):
     return result(alone)
 
 
-@pytest.mark.rotating(2, among="earlier releases")
 @pytest.mark.timeout(600)
 def test_a_grown_cluster_divides_a_model_again_and_older_workers_finish_it(expected, tmp_path, monkeypatch):
     """The model has admission counts, expiring rows and clipping. The first division is interrupted at its end."""
@@ -83,14 +82,14 @@ def test_a_grown_cluster_divides_a_model_again_and_older_workers_finish_it(expec
 
 
 def finish_with_release(cluster, directory):
-    older = environment_of("3beeab81")
+    older = environment_of(previous_release())
     command = [sys.executable, table_training.__file__, cluster.endpoints]
     workers = [cluster.start_child(f"rank {n}", [*command, n, str(directory / n)], older) for n in "01"]
     assert [worker.wait(PATIENT_S) for worker in workers] == [0, 0], workers[0].output()
 
 
 @pytest.mark.timeout(600)
-def test_workers_of_0_9_0_create_and_train_a_model_in_some_of_the_groups(expected, tmp_path):
+def test_workers_of_the_previous_release_create_and_train_a_model_in_some_of_the_groups(expected, tmp_path):
     with Cluster(1, options=OPTIONS) as cluster, paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
         finish_with_release(cluster, tmp_path)
         assert (client.describe(NAME).parts, result(client)) == (1, expected)

@@ -1,4 +1,4 @@
-"""The documented rolling upgrade from the first and the previous release, while old and new workers train."""
+"""The documented rolling upgrade from the previous release, while old and new workers train."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.admin.status import cluster_of, reached
+from paramserver.admin.status import reached
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.processes.child import Child
 from paramserver.worker import Model
@@ -47,18 +47,9 @@ with paramserver.connect(servers) as client:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(
-    "commit",
-    [
-        pytest.param("344465b", id="first"),
-        pytest.param("fcea335f", marks=pytest.mark.long),
-        pytest.param("3beeab81", marks=pytest.mark.long),
-        pytest.param(previous_release(), id="previous"),
-    ],
-)
-def test_fault_33_rolling_upgrade_with_old_and_new_workers(commit: str, tmp_path: Path) -> None:
+def test_fault_33_rolling_upgrade_with_old_and_new_workers(tmp_path: Path) -> None:
     """The servers are upgraded in turn while one old and one new worker train. Both match the NumPy reference."""
-    older = environment_of(commit)
+    older = environment_of(previous_release())
     options = ServerOptions(flags=(*SMALL.flags, *CALM), environment=older)
     with Cluster(folder=tmp_path / "cluster", options=options) as cluster:
         worker = start_worker(cluster, "upgraded", 2, older)
@@ -81,7 +72,6 @@ def test_fault_33_rolling_upgrade_with_old_and_new_workers(commit: str, tmp_path
         # An old worker can also train a new model on the upgraded cluster.
         assert final_digest(start_worker(cluster, "afterwards", 1, older)) == reference_digest()
         assert {server.code for server in cluster.servers.values()} == {None}
-        cluster.wait_for(lambda: has_random_id(cluster), "the random id")
         assert "healing:" not in logs_of(cluster)
 
 
@@ -89,7 +79,7 @@ def test_fault_33_rolling_upgrade_with_old_and_new_workers(commit: str, tmp_path
 @pytest.mark.timeout(600)
 def test_a_rolling_upgrade_moves_nothing_in_a_well_placed_cluster(tmp_path: Path) -> None:
     """Six servers in three zones leave room for moves. A server that then dies shows that healing was active."""
-    older = environment_of("3beeab81")
+    older = environment_of(previous_release())
     flags = (*SMALL.flags, *CALM, "--groups", "6", "--heal-after", "20")
     options = ServerOptions(flags=flags, environment=older, zones=dict(enumerate("abcabc", start=1)))
     with (
@@ -106,7 +96,6 @@ def test_a_rolling_upgrade_moves_nothing_in_a_well_placed_cluster(tmp_path: Path
             cluster.servers[node] = Child(replaced.name, replaced.command, replaced.log)
             cluster.start_server(node)
             train(model, STAGE)
-        cluster.wait_for(lambda: "recorded the cluster's random id" in logs_of(cluster), "the random id")
         train(model, STEPS - model.step)
         assert digest(model.pull()["w"]) == reference_digest()
         assert cluster.command("health", "--strict", "--wait", "60").returncode == 0
@@ -120,11 +109,6 @@ def test_a_rolling_upgrade_moves_nothing_in_a_well_placed_cluster(tmp_path: Path
 
 def replicas_of(cluster: Cluster) -> dict[int, set[int]]:
     return {node.node: {one.group for one in node.groups} for node in reached(cluster.statuses())}
-
-
-def has_random_id(cluster: Cluster) -> bool:
-    described = cluster_of(cluster.addresses.values())
-    return described is not None and bool(described.founding)
 
 
 def logs_of(cluster: Cluster) -> str:

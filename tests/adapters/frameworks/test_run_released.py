@@ -1,4 +1,4 @@
-"""Today's client resumes the jobs of 09949b0c exactly, and that client rejects today's formats without harming them."""
+"""Today's client resumes the jobs of 09949b0c exactly."""
 
 from __future__ import annotations
 
@@ -9,9 +9,8 @@ from pathlib import Path
 
 import pytest
 
-import paramserver.torch
 from paramserver.lab.cluster import Cluster
-from tests.adapters.frameworks.grammar import cases, jobs, read_by_release, stored_by_release
+from tests.adapters.frameworks.grammar import cases, jobs, stored_by_release
 from tests.compat.archives import UNPACKED, environment_of
 
 ROOT = Path(__file__).parents[3]
@@ -66,18 +65,3 @@ def test_home_made_objects_that_0_6_0_has_stored_continue_exactly(caplog):
             case, options = cases.Case(carries=form), {"name": form.replace(" ", "-"), "servers": cluster.endpoints}
             assert jobs.with_pytorch(case, options) == (jobs.with_pytorch(case, None)[0], 5)
     assert [one.getMessage().partition("' ")[2] for one in caplog.records] == ["resumes at step 5"] * 2
-
-
-def test_the_released_client_rejects_new_runs_and_shared_tables_and_leaves_them_intact(tmp_path):
-    environment = released_environment("09949b0c")
-    with Cluster(1) as cluster:
-        servers, places = cluster.endpoints, {"in-files": str(tmp_path / "runs"), "on-servers": "servers"}
-        for name, storage in places.items():
-            read_by_release.run(name, servers, 3, storage=storage, keep=3)
-        read_by_release.tables("shared", servers)
-        subprocess.run([sys.executable, read_by_release.__file__, servers], env=environment, check=True)
-        for name in places:
-            assert [one.step for one in paramserver.torch.Versions(name, servers=servers).list()] == [1, 2, 3]
-            assert read_by_release.run(name, servers, 4) == [3]
-        assert read_by_release.tables("shared", servers) == 2
-        assert read_by_release.tables("released", servers) == 3

@@ -16,7 +16,7 @@ import paramserver
 from benchmarks.recipe.optimizers import Lion
 from paramserver import errors
 from paramserver.cli import entry
-from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.lab.cluster import Cluster
 from paramserver.worker.api.model.shares import Shares
 from paramserver.worker.checkpoint import shared_state
 from paramserver.worker.checkpoint.blocks import BlockReader
@@ -25,7 +25,6 @@ from tests.adapters.loop_warnings import loop_warnings
 from tests.adapters.torch import own
 from tests.adapters.torch.own import MUON, Average, Run, assert_same, reference
 from tests.adapters.torch.ranks import Job, Net, step_once
-from tests.compat.archives import environment_of
 from tests.unit.cli.launchers import ROOT, Launcher
 
 PLACES = {
@@ -256,16 +255,6 @@ def test_large_state_is_rejected_in_asynchronous_training(servers):
     with Job(servers).wrap(torch.optim.SGD(net.parameters()), net, mode=paramserver.asp()) as optimizer:
         with pytest.raises(errors.InvalidArgument, match=r"the state of average takes 1080000 bytes.*asynchronous"):
             optimizer.track(average=Average(net))
-
-
-def test_shared_state_on_older_servers_raises_an_upgrade_error():
-    """Servers of release 652e0370 cannot store shared state. The job raises and leaves no state model behind."""
-    older = ServerOptions(environment=environment_of("652e0370"))
-    with Cluster(1, options=older) as cluster, paramserver.connect(cluster.endpoints, timeout=60) as client:
-        for place in PLACES:
-            with pytest.raises(errors.FailedPrecondition, match=r"needs servers of this release.*upgrade all servers"):
-                Run(cluster.endpoints, ranks=1, **PLACES[place]).train(2)
-        assert [model.name for model in client.models() if "Replace" in model.optimizer] == []
 
 
 def test_a_stored_checkpoint_resumes(servers):
