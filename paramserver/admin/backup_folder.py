@@ -43,7 +43,7 @@ READ_BYTES = 4 << 20
 _OURS = re.compile(r"\.?(model-\d+\.npz|weights-[0-9a-f]+\.safetensors|run-[0-9a-f]+\.bin|unfinished\.json)(\..+)?")
 _FILE = re.compile(r"model-\d+\.npz|weights-[0-9a-f]+\.safetensors|run-[0-9a-f]+\.bin")
 FILE_MODE = 0o600
-"""As in a data directory. The directory of a backup may be one that all users can enter, such as a mounted volume."""
+"""As in a data directory. The directory of a backup may be one that all users can enter (A3 private-copies)."""
 NOT_OURS = {"lost+found"}
 """Entries that are ignored, because the directory may be the root of a file system."""
 

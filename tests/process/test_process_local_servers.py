@@ -28,7 +28,7 @@ from tests.process.other_user import call_as_other_user, needs_root
 
 PARAMSERVER = (sys.executable, "-m", "paramserver")
 ENVIRONMENT = {
-    "PYTHONPATH": str(Path(__file__).parents[2]),
+    "PYTHONPATH": os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(Path(__file__).parents[2])])),
     "PARAMSERVER_SEGMENT_BYTES": str(4 << 20),
     "PARAMSERVER_LEASE_MS": "3600000",  # a worker without its session file would not get its rank back
     # Settings for another cluster, which the launcher must ignore.

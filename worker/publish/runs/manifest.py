@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import json
 import struct
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypedDict
 
@@ -28,6 +28,11 @@ FORMAT, HISTORY_FORMAT = 1, 2
 LAYOUT = RUN_LAYOUT
 """The `layout` of every version of a run, which distinguishes it from published weights."""
 LENGTH = struct.Struct("<Q")
+PRIVATE = "private"
+"""The key in a manifest's `blobs` whose pieces cover all blobs that readers do not need."""
+BLOCK_COST_BYTES = 32 << 10
+"""One more block is worth its fixed cost on the servers if it saves this much padding."""
+MORE_BLOCKS_MAX = 16
 
 
 def is_run(versions: Iterable[PublishedVersion]) -> bool:
@@ -201,6 +206,58 @@ class Division:
                 self.pieces[rank].append(Piece(blob, start, size, self.sizes[rank]))
                 self.sizes[rank] += size
                 start, done = start + size, done + size
+
+
+class SeparatedDivision(Division):
+    """Each share has its `readable` blobs, then padding up to the next block, and then all other blobs.
+
+    The servers cannot look into a block, but they can keep complete blocks from readers (A2 readers-get-weights).
+    """
+
+    def __init__(self, held: Sequence[Mapping[str, int]], readable: Container[str]) -> None:
+        self.pieces, self.sizes = [[] for _ in held], [0] * len(held)
+        self._append([{blob: size for blob, size in one.items() if blob in readable} for one in held])
+        ends = list(self.sizes)
+        self._append([{blob: size for blob, size in one.items() if blob not in readable} for one in held])
+        self.block_bytes = size = _block_bytes(ends, self.sizes)
+        self.gaps = [slice(end, _ceiling(end, size) * size) for end in ends]
+        """The padding after each share's readable blobs."""
+        self.blocks, self.blobs = [], {blob: [] for one in held for blob in one}
+        for rank, gap in enumerate(self.gaps):
+            first = self.blocks[-1].stop if self.blocks else 0
+            if private_bytes := self.sizes[rank] - gap.start:
+                self.blobs.setdefault(PRIVATE, []).append([first * size + gap.stop, private_bytes])
+                self.sizes[rank] = gap.stop + private_bytes
+            self.pieces[rank] = [
+                one if one.blob in readable else one._replace(offset=one.offset + gap.stop - gap.start)
+                for one in self.pieces[rank]
+            ]
+            self.blocks.append(range(first, first + _ceiling(self.sizes[rank], size)))
+            for piece in self.pieces[rank]:
+                self.blobs[piece.blob].append([first * size + piece.offset, piece.size])
+
+    def _append(self, held: Sequence[Mapping[str, int]]) -> None:
+        """Add the blobs to the ends of the shares, divided as in a version of their own."""
+        if not any(size for one in held for size in one.values()):
+            return
+        alone = Division(held)
+        for rank, pieces in enumerate(alone.pieces):
+            self.pieces[rank] += [one._replace(offset=one.offset + self.sizes[rank]) for one in pieces]
+            self.sizes[rank] += alone.sizes[rank]
+
+
+def _block_bytes(readable: Sequence[int], totals: Sequence[int]) -> int:
+    """Choose the block size for shares of `totals` bytes, which are padded after their first `readable` bytes."""
+    largest, shares = max(totals), set(zip(readable, totals, strict=True))
+    fewest = _ceiling(largest, BLOCK_BYTES_MAX)
+    counts = range(fewest, fewest + MORE_BLOCKS_MAX + 1)
+    sizes = (_ceiling(largest, count * BLOCK_BYTES_MULTIPLE) * BLOCK_BYTES_MULTIPLE for count in counts)
+
+    def cost(size: int) -> int:
+        blocks = sum(_ceiling(first, size) + _ceiling(total - first, size) for first, total in shares)
+        return blocks * (size + BLOCK_COST_BYTES)
+
+    return min(sizes, key=cost)
 
 
 def _ceiling(dividend: int, divisor: int) -> int:

@@ -15,7 +15,7 @@ from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, NotFound, ParameterServerError
 from paramserver.worker.publish.contents import Bytes
 from paramserver.worker.publish.runs.history import History, Version, find
-from paramserver.worker.publish.runs.manifest import Manifest
+from paramserver.worker.publish.runs.manifest import PRIVATE, Manifest
 from paramserver.worker.publish.runs.store import Link, Shares, Store
 from paramserver.worker.publish.runs.writer import RunWriter, send
 from paramserver.worker.publish.staging import Staging
@@ -49,7 +49,8 @@ class ServerStore(Store):
         sizes = manifest.step, manifest.size, manifest.block_bytes
         if not self._has_stored and (needed := self.keep + 1 - len(self.versions)) > 1:
             self._link.call(self._writer.check_room(needed, *sizes), self._stall_s)
-        staging = self._link.call(self._writer.stage(*sizes), self._stall_s)
+        private = manifest.blobs.get(PRIVATE, ())
+        staging = self._link.call(self._writer.stage(*sizes, (), private), self._stall_s)
         self._uploads[staging.model] = staging, self._link.start(staging.renew(), TIMEOUT_S_MAX)
         return staging.model, staging.epoch
 

@@ -16,7 +16,7 @@ import numpy as np
 
 from paramserver.common.checksum import digest
 from paramserver.model.layout import Layout
-from paramserver.model.run_versions import Label, tensor_name
+from paramserver.model.run_versions import Label, tensor_name, tensors_of
 from paramserver.model.versions import SEPARATOR
 from paramserver.numerics.types import BLOCK_BYTES_MAX, FLOAT, Flat
 from paramserver.v1 import paramserver_pb2 as pb
@@ -72,15 +72,25 @@ class RunWriter(Publishing):
             lease_ends_ms=taken.lease_ends_ms,
         )
 
-    async def stage(self, number: int, size: int, block_bytes: int, versions: Sequence[Version] = ()) -> Staging:
-        """Create the staging model for `size` bytes. `versions` are the kept ones, if the bytes are a list of them."""
+    async def stage(
+        self,
+        number: int,
+        size: int,
+        block_bytes: int,
+        versions: Sequence[Version] = (),
+        private: Sequence[Sequence[int]] = (),
+    ) -> Staging:
+        """Create the staging model for `size` bytes. `versions` are the kept ones, if the bytes are a list of them.
+
+        `private` has the offset and the size of each piece whose blocks the servers must keep from readers.
+        """
         self._check_lease()
         spec = weights_spec(f"{self.name}{SEPARATOR}{number}", size // FLOAT.itemsize, block_bytes)
         labels = [Label(one.step, one.size, int(one.time or 0)) for one in versions]
-        tensor = replace(
-            spec.tensors[0], name=tensor_name(labels or [Label(number, size, int(time.time()))], len(labels))
-        )
-        return Staging(self._to, await self._to.catalogue.load(replace(spec, tensors=(tensor,)), number, ()))
+        label = tensor_name(labels or [Label(number, size, int(time.time()))], len(labels))
+        places = [range(at // FLOAT.itemsize, -(-(at + count) // FLOAT.itemsize)) for at, count in private]
+        tensors = tensors_of(label, spec.parameters, places)
+        return Staging(self._to, await self._to.catalogue.load(replace(spec, tensors=tensors), number, ()))
 
     async def check_room(self, count: int, step: int, size: int, block_bytes: int) -> None:
         """Raise unless the servers have room for `count` versions."""

@@ -132,7 +132,8 @@ class Job:
         state.gradients.observe = self._witness.stepped
         for loader in state.loaders.values():
             loader.after_fetch = self._witness.fetched
-        self._copier = Copier(group, state.objects, self._local.memory, state.weighted)
+        readable = None if self.destination.location else [*state.modules][:1]
+        self._copier = Copier(group, state.objects, self._local.memory, state.weighted, readable)
         replicated = all(group.collect(lambda: state.is_replicated(group.size)))
         self._milestones = Milestones(
             self.destination, group, self.ballots, self._copier.weights, replicated=replicated

@@ -26,7 +26,7 @@ from paramserver.worker.device.arrays import bytes_of
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NonFinite
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.contents import Bytes
-from paramserver.worker.publish.runs.manifest import Division, StoredTensor
+from paramserver.worker.publish.runs.manifest import Division, SeparatedDivision, StoredTensor
 
 K = TypeVar("K")
 Memory = Callable[[int, int, "torch.device | None"], "torch.Tensor | None"]
@@ -93,9 +93,18 @@ class Copier:
     """Copies this rank's share."""
 
     def __init__(
-        self, group: WorkerGroup, objects: Mapping[str, Stateful], memory: Memory, weighted: Collection[str] = ()
+        self,
+        group: WorkerGroup,
+        objects: Mapping[str, Stateful],
+        memory: Memory,
+        weighted: Collection[str] = (),
+        readable: Collection[str] | None = None,
     ) -> None:
-        """`weighted` names the objects that hold the weights. Without any, all values of plain objects count."""
+        """`weighted` names the objects that hold the weights. Without any, all values of plain objects count.
+
+        `readable` names the only objects that a reader's token may fetch, if the storage can enforce that.
+        """
+        self._readable = readable
         self._group, self._objects, self._memory = group, objects, memory
         self._plain = [] if weighted else [name for name, one in objects.items() if isinstance(one, ObjectState)]
         self._weighted = [*weighted, *self._plain]
@@ -135,7 +144,9 @@ class Copier:
         for one in self._objects.values():
             one.agree(group)
         reports = group.collect(lambda: self._report(blobs, guarded))
-        division, rank = Division([one["sizes"] for one in reports]), group.index
+        held, rank = [one["sizes"] for one in reports], group.index
+        readable = {blob for one in reports for blob in one["readable"]}
+        division = Division(held) if self._readable is None else SeparatedDivision(held, readable)
         # Of the ranks that hold a tensor, only the one that copies its beginning checks it.
         own = {one.blob: one for one in division.pieces[rank] if not one.start and one.blob in guarded}
         diverged = _divergence([one["replicas"] for one in reports], step)
@@ -155,6 +166,8 @@ class Copier:
         sizes = [len(one) * division.block_bytes for one in division.blocks]
         if (share := memory(sizes[rank], max(sizes), next(iter(gpus), None))) is None:
             return None
+        if isinstance(division, SeparatedDivision):
+            share[division.gaps[rank]].zero_()
         share[division.sizes[rank] :].zero_()
         for blob, start, size, offset in sorted(division.pieces[rank], key=lambda one: not blobs[one.blob].is_cpu):
             # A copy from a GPU is queued on the training stream, so the next step cannot overtake it.
@@ -211,7 +224,9 @@ class Copier:
             blobs[objects[name]] = torch.frombuffer(bytearray(data), dtype=torch.uint8)
         weights = self._joined((part.blob for name in self._weighted for part in parts[name].values()), states)
         sizes = {key: one.nbytes for key, one in blobs.items()}
-        return {"objects": objects, "replicas": replicas, "weights": weights, "sizes": sizes}
+        readable = [objects[name] for name in self._readable or ()]
+        readable += [part.blob for name in self._readable or () for part in parts[name].values()]
+        return {"objects": objects, "replicas": replicas, "weights": weights, "sizes": sizes, "readable": readable}
 
 
 def _check_dense(name: str, path: str, tensor: torch.Tensor) -> None:

@@ -20,7 +20,7 @@ from paramserver.worker.adapters.pytorch.run.store.file import EXTRA, FORMAT, SU
 from paramserver.worker.device.arrays import bytes_of
 from paramserver.worker.errors import CheckpointError, InvalidArgument, ParameterServerError
 from paramserver.worker.publish.contents import Bytes
-from paramserver.worker.publish.runs.manifest import Division, Manifest, StoredTensor, unframed
+from paramserver.worker.publish.runs.manifest import PRIVATE, Manifest, SeparatedDivision, StoredTensor, unframed
 from paramserver.worker.publish.runs.reader import Blobs, RunReader
 
 _FOREIGN = "load its state dicts into your objects before you create the Run"
@@ -32,7 +32,8 @@ class SavedReader(RunReader):
     relays = False
 
     def __init__(self, manifest: Manifest, blobs: Mapping[str, Bytes]) -> None:
-        self._blobs, self._division = blobs, Division([{key: one.size for key, one in blobs.items()}])
+        sizes = {key: one.size for key, one in blobs.items()}
+        self._blobs, self._division = blobs, SeparatedDivision([sizes], _readable(manifest, blobs))
         self.manifest = replace(manifest, blobs=self._division.blobs, block_bytes=self._division.block_bytes)
 
     async def blocks(self, blocks: Sequence[int]) -> dict[int, Bytes]:
@@ -53,6 +54,13 @@ class SavedReader(RunReader):
         digests = [digest([block.data]).hex() for block in data[:-trailer].reshape(count, size)]
         data[-trailer:] = np.frombuffer(replace(self.manifest, digests=digests).to_bytes(), np.uint8)
         return data
+
+
+def _readable(manifest: Manifest, blobs: Mapping[str, Bytes]) -> set[str]:
+    """Return the blobs of the module that subscribers receive."""
+    keys = {objects[manifest.weights] for objects in manifest.objects if manifest.weights is not None}
+    descriptions = (plain_data.loads(blobs[key].tobytes()) for key in keys)
+    return keys | {StoredTensor(*fields).blob for one in descriptions for fields in one["tensors"].values()}
 
 
 def read_saved(path: Path) -> SavedReader:
@@ -81,6 +89,7 @@ def _from_backup(data: Bytes) -> SavedReader:
         if digest([data[at * manifest.block_bytes : (at + 1) * manifest.block_bytes].data]).hex() != expected:
             raise ValueError(f"block {at} is corrupted")
     pieces = {key: [data[at : at + size] for at, size in some] for key, some in manifest.blobs.items()}
+    pieces.pop(PRIVATE, None)
     return SavedReader(manifest, {key: np.concatenate([data[:0], *some]) for key, some in pieces.items()})
 
 
