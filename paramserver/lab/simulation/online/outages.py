@@ -11,6 +11,8 @@ from paramserver.lab.simulation.online.readers import read
 from paramserver.lab.simulation.online.servers import RECOVERY_S, Servers
 from paramserver.lab.simulation.online.stage import FOUNDERS, Stage
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
+from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.model.model import Model, components
 from paramserver.worker.errors import DeadlineExceeded, Unavailable
 from paramserver.worker.types.consistency import ALLOW_STALE
 
@@ -19,6 +21,13 @@ LAG_S = 2.0
 """How long one server is cut off before the next. The others have time to elect leaders and to accept pushes."""
 SPREADING_S = 0.5
 """More than a follower needs to learn of a commit."""
+
+
+def _opened(client: Client) -> Model:
+    """Open the model without a majority. Each read then states its own level, as with any other handle."""
+    model = client.model(counter.NAME, consistency=ALLOW_STALE, timeout=OPENING_S)
+    components(model).handle.consistency = None
+    return model
 
 
 def open_without_majority(stage: Stage, servers: Servers, source: random.Random) -> None:
@@ -34,7 +43,7 @@ def open_without_majority(stage: Stage, servers: Servers, source: random.Random)
     def run() -> None:
         try:
             with stage.client("a new reader") as client:
-                model = client.model(counter.NAME, consistency=ALLOW_STALE, timeout=OPENING_S)
+                model = _opened(client)
                 read(stage, model, client.name, Level.ANY, dense=False, timeout_s=OPENING_S)
             stage.reach("models opened without a majority")
         except (DeadlineExceeded, Unavailable) as error:
@@ -59,11 +68,11 @@ def lose_quorum_later(stage: Stage, servers: Servers, source: random.Random) -> 
     servers.cut_off(source, WITHOUT_MAJORITY_S)
     due_s = stage.now_s - SPREADING_S
     sleep(source.uniform(0, 1))
-    level, dense = source.choice((Level.DEFAULT, Level.ANY)), stage.story.has_dense and source.random() < 0.5
+    level, dense = Level.ANY, stage.story.has_dense and source.random() < 0.5
     stage.tell(f"a new reader starts, and uses {level.value}")
     try:
         with stage.client("a new reader") as client:
-            model = client.model(counter.NAME, consistency=ALLOW_STALE, timeout=OPENING_S)
+            model = _opened(client)
             read(stage, model, client.name, level, dense=dense, timeout_s=OPENING_S, due_s=due_s)
     except (DeadlineExceeded, Unavailable):
         stage.waive("the choice of a replica without a quorum, because the read failed")

@@ -66,9 +66,9 @@ def read(
 def promised_age_ms(name: str, level: Level, stated_ms: float) -> float:
     if level is Level.ANY:
         return math.inf
-    if level is Level.LINEARIZABLE:
+    if level in (Level.DEFAULT, Level.LINEARIZABLE):
         return 0
-    if level is not Level.DEFAULT and stated_ms > OPTIONS[level]["consistency"].bounded_ms:
+    if stated_ms > OPTIONS[level]["consistency"].bounded_ms:
         raise Violated(f"a read exceeds its limit: {name} asked for {level.value}, and got an age of {stated_ms} ms")
     return stated_ms
 
