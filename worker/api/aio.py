@@ -350,8 +350,10 @@ class Client:
 
         It takes the same arguments and raises the same errors as [`paramserver.Client.close`][].
         """
-        error = sys.exception()
-        await _in_thread(lambda: self._client._close(release, error))
+        if release:  # The other thread cannot see the exception that this task is handling.
+            await self.__aexit__(*sys.exc_info())
+        else:
+            await _in_thread(lambda: self._client.close(release=False))
 
     async def __aenter__(self) -> Client:
         return self
@@ -710,8 +712,10 @@ class Model:
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.close`][].
         """
-        error = sys.exception()
-        await _in_thread(lambda: self._model._close(release, error))
+        if release:  # The other thread cannot see the exception that this task is handling.
+            await self.__aexit__(*sys.exc_info())
+        else:
+            await _in_thread(lambda: self._model.close(release=False))
 
     async def __aenter__(self) -> Model:
         return self
