@@ -76,6 +76,7 @@ def is_served_by_a_data_group(cluster, shown, name):
     with paramserver.connect(cluster.endpoints) as client:
         model, cluster_id = client.describe(name), bytes.fromhex(client.cluster)
     request = pb.PullRequest(cluster=cluster_id, group=model.shards[0].group, model=model.model, min_version=0)
+    request.generation, request.placement_epoch = model.generation, model.placement_epoch
 
     def status():
         try:
@@ -85,7 +86,9 @@ def is_served_by_a_data_group(cluster, shown, name):
         return [grpc.StatusCode.OK]
 
     with open_channel(cluster.addresses[1], (), certificates_of(shown)) as channel:
-        return cluster.wait_for(status, "a final response") != [grpc.StatusCode.PERMISSION_DENIED]
+        (code,) = cluster.wait_for(status, "a final response")
+    assert code in (grpc.StatusCode.OK, grpc.StatusCode.PERMISSION_DENIED)
+    return code is grpc.StatusCode.OK
 
 
 def test_a_token_covers_old_fragments_but_no_other_jobs_model(cluster, folder, tmp_path):
@@ -97,6 +100,9 @@ def test_a_token_covers_old_fragments_but_no_other_jobs_model(cluster, folder, t
         owner.model("lm.2", mode=paramserver.rounds(), **PLAIN)
         for name in ("lm.buffers", "lm.epochs", "lm@7"):
             owner.model(name, **PLAIN)
+        owner.save("lm.2", tmp_path / "lm.npz")  # The record survives a restore.
+        owner.delete("lm.2")
+        owner.load(tmp_path / "lm.npz")
         assert [client.model(name).pull()[tensor][0] for name, tensor in (("lm.0", "a"), ("lm.1", "b"))] == [1, 1]
         assert is_served_by_a_data_group(cluster, shown, "lm.1")
         for name in ("lm.2", "lm.3", "lm.buffers", "lm.epochs", "lm@7"):
