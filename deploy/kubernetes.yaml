@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: 4b57dd03689768b748a9ec483eb66ab2e0036f52ffd5882fa55e4b9d730e878f
+# chart: c90cf371d5cab38ab7217322414825cf3e0e0380ccda1d8e82ffd23bcf22e8d9
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.
