@@ -23,6 +23,7 @@ from paramserver.model.layout import Layout
 from paramserver.model.replacement import Replacement
 from paramserver.model.run_versions import REVISION, RUN_LAYOUT
 from paramserver.model.spec import ModelSpec
+from paramserver.model.table_limits import dropping_of, grown, limits_of, with_limits_of
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.block_runs import Runs, blocks_in, runs_of, shard_blocks
 from paramserver.wire.messages import read
@@ -33,7 +34,7 @@ from paramserver.worker.cluster.leader_calls import LeaderCalls
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.cluster.session import Session
 from paramserver.worker.concurrency.tasks import first_of
-from paramserver.worker.errors import FailedPrecondition, NotFound, ParameterServerError
+from paramserver.worker.errors import FailedPrecondition, NotFound, ParameterServerError, SpecMismatch
 from paramserver.worker.transport.network import Method, Network
 from paramserver.worker.transport.refusals import to_error
 
@@ -380,8 +381,23 @@ class Catalogue:
         await self._command(Method.ROLL_BACK, pb.RollBackRequest(roll_back=wish))
 
     async def create(self, spec: ModelSpec) -> Description:
-        request = pb.CreateModelRequest(spec=_checked(spec), stripes=True, shifts=True)
-        return self._description(await self._command(Method.CREATE_MODEL, request))
+        while True:
+            request = pb.CreateModelRequest(spec=_checked(spec), stripes=True, shifts=True)
+            try:
+                return self._description(await self._command(Method.CREATE_MODEL, request))
+            except SpecMismatch as error:
+                # Another client may have grown a table while the leader was handling this request.
+                if not error.field.endswith(".max_rows") or not await self._has_limits_for(spec):
+                    raise
+
+    async def _has_limits_for(self, spec: ModelSpec) -> bool:
+        """Return whether the open model of this name differs from `spec` only in higher row limits."""
+        try:
+            found = await self.describe(spec.name)
+        except NotFound:
+            return False
+        same = with_limits_of(found.spec, spec) == found.spec and dropping_of(spec) == dropping_of(found.spec)
+        return found.open and same and grown(found.spec, limits_of(spec)) == found.spec
 
     def _description(self, message: Any) -> Description:
         """Convert a `ModelDescription` message. The spec is cached, because decoding thousands of tensors is slow."""

@@ -12,6 +12,7 @@ import paramserver
 from paramserver import errors
 from paramserver.admin import backup, backup_folder
 from paramserver.cli.cluster.backup import ProgressLines
+from paramserver.lab.simulation.unattended.programs import sleep
 from paramserver.numerics.tables.keys import hashed
 from tests.process.table_limits_helpers import KEYS, step, tables
 from tests.simulation.counted_events import MemorySource
@@ -91,6 +92,17 @@ def test_other_asynchronous_ranks_continue_while_their_keys_fit(cluster):
     outcomes = [cluster.start_thread(step, one, KEYS if one.rank == 2 else KEYS[:100]) for one in models]
     assert [type(one.exception()) for one in outcomes] == [type(None), type(None), errors.TableFull, type(None)]
     assert set(step(models[0], KEYS[:100])) == {-4}
+
+
+def test_a_model_opens_while_other_clients_grow_its_table(cluster, client):
+    client.model("m", tables=tables(100)).close()
+
+    def opened(own, max_rows, delay_ms):
+        sleep(delay_ms / 1000)
+        return own.model("m", tables=tables(max_rows)).spec.tables[0].max_rows >= max_rows
+
+    limits = range(101, 113)
+    assert all(cluster.together(opened, [cluster.connect() for _ in limits], limits, range(0, 24, 2)))
 
 
 def test_the_error_has_a_command_with_a_limit_that_suffices(client):
