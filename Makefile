@@ -134,7 +134,7 @@ test-frameworks: $(call env,torch) ## Test the Transformers, Lightning and Accel
 test-cuda: $(if $(CUDA_PYTHON),,$(call env,torch)) ## Run the main PyTorch tests on real or simulated GPUs; CUDA_PYTHON selects a Python
 	@PARAMSERVER_TEST_CUDA=1 $(call pytest,$(or $(CUDA_PYTHON),.venv-torch/bin/python),cuda torch frameworks,-m 'cuda and not long')
 
-RESUME_TESTS = $(addprefix torch/test_torch_,boundaries.py iterations.py run_resuming.py run_results.py) frameworks/test_run_grammar.py
+RESUME_TESTS = $(addprefix torch/test_torch_,boundaries.py iterations.py run_endings.py run_resuming.py run_results.py) frameworks/test_run_grammar.py
 TLS_TESTS = ../unit/consensus/transport/test_transport_tls.py
 test-newest-python: $(call env,newest-python) ## Test resuming and direct TLS, which depend on CPython's internals, on a newer Python; needs conda
 	@$(call pytest,.venv-newest-python/bin/python,$(RESUME_TESTS) $(TLS_TESTS),-m 'not long and not libraries')
