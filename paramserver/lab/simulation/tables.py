@@ -24,6 +24,7 @@ from paramserver.lab.simulation.table_clients import RecipeTableWorker, TableCha
 from paramserver.lab.simulation.table_run import TableRun, draw_tables
 from paramserver.model.spec import Mode
 from paramserver.numerics.types import float32
+from paramserver.server.catalogue.models.table_shifts import even_shifts
 from paramserver.server.shard.machine.commands import ReviseTables, UpdateBlock
 from paramserver.server.shard.machine.errors import ShardSnapshotCorrupt
 from paramserver.server.shard.machine.kinds import decode
@@ -49,7 +50,10 @@ class TableLoad(SystemLoad):
         self._ambushes = stream(self._seed, "ambushes between pieces")
         tables = draw_tables(stream(self._seed, "tables"))
         self.training.spec = self.training.layout.spec = replace(self.training.spec, tables=tables)
-        self.tables = TableRun(self._seed, tables, len(cluster.groups) - 1, cluster.counts)
+        parts = len(cluster.groups) - 1
+        shifts = even_shifts(self.training.spec, parts)  # The servers shift the tables if the wide one is small.
+        shifted = [replace(table, shift=table.shift or shift) for table, shift in zip(tables, shifts, strict=True)]
+        self.tables = TableRun(self._seed, shifted, parts, cluster.counts)
         super().begin(cluster)
 
     def watch_machine(self, node: NodeId, group: GroupId, machine: StateMachine) -> None:
