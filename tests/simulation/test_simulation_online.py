@@ -26,7 +26,7 @@ from paramserver.worker.api.model.lookup import TableRows
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.errors import CheckpointError, DeadlineExceeded, FailedPrecondition
 from tests.mutations import catalogue
-from tests.simulation.seeds import find_failure
+from tests.simulation.seeds import find_failure, run_until
 
 CASE = replace(campaign.draw_case(0, kind=campaign.ONLINE), nodes=1, groups=1)
 REVERTED_FIXES = (
@@ -34,10 +34,13 @@ REVERTED_FIXES = (
     "any_read_is_never_confirmed",
     "lookup_ignores_its_limit",
     "lookup_skips_quorum_check",
+    "name_moves_before_old_model_is_gone",
+    "older_copy_reports",
     "opening_needs_a_leader",
     "reader_does_not_follow",
     "reader_forgets_edits",
     "reader_keeps_no_floor",
+    "second_read_forgets_edits",
     "timeout_teaches_nothing",
     "unconfirmed_read_has_no_age",
     "unconfirmed_read_takes_any_replica",
@@ -166,6 +169,27 @@ def test_a_new_reader_without_a_majority_may_fail_only_while_the_model_is_replac
 def test_an_unconfirmed_read_without_an_age_fails_the_story(monkeypatch):
     monkeypatch.setattr(TableRows, "confirmed", property(lambda _: False, lambda *_: None))
     assert "a read hides its age" in run_online_case(CASE, story()).failure
+
+
+@pytest.mark.parametrize(
+    ("kind", "state", "mutation", "check"),
+    [
+        (Kind.EDIT_DURING_STEP, "reads of an edit during half a step", "second_read_forgets_edits", "a read lacks"),
+        (Kind.RUN_OLDER_COPY, "reads beside an older copy", "older_copy_reports", "a read lacks"),
+        (Kind.LOAD_OVER, "models loaded over others", "name_moves_before_old_model_is_gone", "the load has returned"),
+        (Kind.REUSE_NAME, "names reused", "name_moves_before_old_model_is_gone", "a new model of that name"),
+    ],
+)
+def test_an_event_exposes_its_stale_read(monkeypatch, kind, state, mutation, check):
+    def play(seed):
+        groups = 3 if kind in (Kind.LOAD_OVER, Kind.REUSE_NAME) else 2
+        case = replace(campaign.draw_case(seed, kind=campaign.ONLINE), nodes=3, groups=groups)
+        mode = "bsp" if kind is Kind.EDIT_DURING_STEP else "asp"
+        return run_online_case(case, Story(events=(Event(kind, seed),), mode=mode))
+
+    run_until(play, state)
+    catalogue.find(mutation).install(monkeypatch)
+    find_failure(play, check)
 
 
 def test_the_summary_counts_the_waivers():

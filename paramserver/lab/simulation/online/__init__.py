@@ -8,5 +8,6 @@ independent events that hit the workers, the servers, the model and the data. Th
 * `stage` holds one cluster and its client processes. A restore continues the story on a new stage.
 * `data` has the stream, and `counter` the model that counts it.
 * `workers` and `readers` are the clients. `job`, `servers`, `operators` and `producer` carry out the events.
+* `laggards` reads beside a server that lacks an update, and `rollouts` gives a name to a new model.
 * `ledger` records what was pushed and acknowledged, and checks every read. `rates` tracks the learning rates.
 """

@@ -39,6 +39,7 @@ class Kind(Enum):
     LOSE_MAJORITY = auto()
     LOSE_QUORUM_LATER = auto()
     WIPE_DISK = auto()
+    RUN_OLDER_COPY = auto()
     SNAPSHOT = auto()
     DRAIN = auto()
     SAVE = auto()
@@ -50,6 +51,9 @@ class Kind(Enum):
     CHANGE_TABLE_RATE = auto()
     SET_RATE = auto()
     EDIT_ROW = auto()
+    EDIT_DURING_STEP = auto()
+    LOAD_OVER = auto()
+    REUSE_NAME = auto()
     ADD_PARTITION = auto()
     PAUSE_DATA = auto()
     OVERFLOW_ROW = auto()
@@ -131,7 +135,8 @@ THEMES = (
     (Kind.BACK_UP, Kind.SAVE, Kind.OVERFLOW_ROW, Kind.OVERFLOW_TENSOR),
     (Kind.GROW, Kind.DIVIDE, Kind.CHANGE_L1),
     (Kind.SET_RATE, Kind.CHANGE_TABLE_RATE),
-    (Kind.EDIT_ROW,),
+    (Kind.EDIT_ROW, Kind.EDIT_DURING_STEP, Kind.EDIT_DURING_STEP),
+    (Kind.LOAD_OVER, Kind.REUSE_NAME, Kind.RUN_OLDER_COPY),
     (Kind.ADD_PARTITION, Kind.PAUSE_DATA),
 )
 """A seed draws its events from a few of these. Each lists kinds that have little effect without each other."""
@@ -153,12 +158,15 @@ def draw_story(seed: int) -> Story:
     kinds = [kind for theme in source.sample(THEMES, source.randint(2, 3)) for kind in theme]
     # Only a model in several groups can have half a push.
     spread_share = 0.9 if Kind.INTERRUPT_PUSH in kinds else 0.5
+    # Only a synchronous model can have half a step, and only workers with their own positions rest before it.
+    wants_half_a_step = Kind.EDIT_DURING_STEP in kinds
+    modes = ("asp", "ssp", *["bsp"] * 6) if wants_half_a_step else ("asp", "asp", "ssp", "bsp")
     return Story(
         events=_draw_events(source, kinds),
         readers=_draw_readers(source, kinds),
-        mode=source.choice(("asp", "asp", "ssp", "bsp")),
+        mode=source.choice(modes),
         ranks=source.choice((1, 2, 2, 3)),
-        uses_stream=source.random() < 0.4,
+        uses_stream=source.random() < (0.15 if wants_half_a_step else 0.4),
         has_dense=source.random() < spread_share,
         is_spread=source.random() < spread_share,
         is_replicated=Kind.CUT_POWER in kinds and source.random() < 0.7,

@@ -24,6 +24,8 @@ from paramserver.lab.simulation.online import counter
 from paramserver.lab.simulation.online.counter import NAME, ROWS_TO_DELETE, ROWS_TO_WRITE, SUMS
 from paramserver.lab.simulation.online.job import MUTED_S, Job
 from paramserver.lab.simulation.online.ledger import Ledger, Moment
+from paramserver.lab.simulation.online.rollouts import Rollout
+from paramserver.lab.simulation.online.servers import Servers
 from paramserver.lab.simulation.online.stage import Stage
 from paramserver.lab.simulation.unattended.clients import SimulatedAdmin, SimulatedClient, TracedProgress
 from paramserver.lab.simulation.unattended.programs import Program, sleep
@@ -54,8 +56,8 @@ class Copy:
 
 
 class Operators:
-    def __init__(self, stage: Stage, job: Job) -> None:
-        self._stage, self._job, self._ledger = stage, job, stage.ledger
+    def __init__(self, stage: Stage, job: Job, servers: Servers) -> None:
+        self._stage, self._job, self._servers, self._ledger = stage, job, servers, stage.ledger
         self._commands: list[Program] = []
         self.copies: list[Copy] = []
 
@@ -267,6 +269,14 @@ class Operators:
             self._ledger.acknowledge([key], [SUMS], self._stage.now_s)
 
         self._start(f"{'deletes' if key in ROWS_TO_DELETE else 'writes'} row {key}", "rows edited", work)
+
+    def load_over(self, source: random.Random) -> None:
+        rollout = Rollout(self._stage, self._servers, source)
+        self._start(f"loads a checkpoint over {rollout.name}", "models loaded over others", rollout.load_over)
+
+    def reuse_name(self, source: random.Random) -> None:
+        rollout = Rollout(self._stage, self._servers, source)
+        self._start(f"deletes {rollout.name} and creates it again", "names reused", rollout.reuse_name)
 
     def overflow_tensor(self, _source: random.Random) -> None:
         """Let another model diverge. Each later backup contains it."""

@@ -36,6 +36,11 @@ class Producer:
         for number in range(events):
             self._stage.after(number * RUSH_S, self._produce)
 
+    def add_event(self) -> None:
+        """Produce one event, even during a pause."""
+        if self._has_room():
+            self._append()
+
     def fill_each_partition(self) -> None:
         for partition in range(len(self._stream.partitions)):
             if self._stream.size < EVENTS_MAX:

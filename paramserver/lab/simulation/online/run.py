@@ -23,6 +23,7 @@ from paramserver.lab.simulation.online import counter, outages, readers
 from paramserver.lab.simulation.online.data import Stream
 from paramserver.lab.simulation.online.events import Event, Kind, Level, Story, draw_story
 from paramserver.lab.simulation.online.job import Job
+from paramserver.lab.simulation.online.laggards import Laggards
 from paramserver.lab.simulation.online.ledger import Ledger
 from paramserver.lab.simulation.online.operators import Copy, Operators
 from paramserver.lab.simulation.online.producer import RUSH_S, Producer
@@ -48,7 +49,8 @@ ONLINE_STATES = (
     *("log tails lost", "disks wiped", "snapshots sent", "drains accepted", "rows edited", "rates set"),
     *("checkpoints saved", "backups verified", "copies restored", "tables grown", "models divided", "changes applied"),
     *("jobs resized", "tensors overflowed", "models opened without a majority", "reads beside a replica that lags"),
-    "restores with a corrupt file",
+    *("restores with a corrupt file", "reads of an edit during half a step", "reads beside an older copy"),
+    *("models loaded over others", "names reused", "names moved to another group"),
 )
 """The counters that a sweep must reach."""
 
@@ -91,7 +93,8 @@ class _Act:
         ledger = origin.ledger.restored(origin.moment) if origin else Ledger(reads_prove=plot.story.mode != "bsp")
         self._stage = stage = Stage(case, plot, ledger)
         self._producer, self._job, self._servers = Producer(stage), Job(stage), Servers(stage)
-        self._operators = Operators(stage, self._job)
+        self._operators = Operators(stage, self._job, self._servers)
+        self._laggards = Laggards(stage, self._servers, self._job, self._operators, self._producer)
 
     def run(self) -> Report:
         stage, world, failure = self._stage, self._stage.world, ""
@@ -188,6 +191,7 @@ class _Act:
             Kind.LOSE_MAJORITY: partial(outages.open_without_majority, self._stage, servers),
             Kind.LOSE_QUORUM_LATER: partial(outages.lose_quorum_later, self._stage, servers),
             Kind.WIPE_DISK: servers.wipe_disk,
+            Kind.RUN_OLDER_COPY: self._laggards.run_older_copy,
             Kind.SNAPSHOT: servers.snapshot,
             Kind.DRAIN: operators.drain,
             Kind.SAVE: operators.save,
@@ -198,6 +202,9 @@ class _Act:
             Kind.CHANGE_TABLE_RATE: operators.change_table_rate,
             Kind.SET_RATE: operators.set_rate,
             Kind.EDIT_ROW: self._edit_row,
+            Kind.EDIT_DURING_STEP: self._laggards.edit_during_step,
+            Kind.LOAD_OVER: operators.load_over,
+            Kind.REUSE_NAME: operators.reuse_name,
             Kind.OVERFLOW_TENSOR: operators.overflow_tensor,
             Kind.BAD_EVENT: producer.add_bad_event,
             Kind.ADD_PARTITION: producer.add_partition,

@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import copy
 import random
 from collections.abc import Callable
+from functools import partial
 
+from paramserver.consensus.core.interface import GroupId
+from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.lab.simulation.online.stage import FOUNDERS, Stage
 from paramserver.lab.simulation.unattended.machines import Machine
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.observe.health import OK
 
 DURATIONS_S = (0.1, 0.6, 1.5, 1.5, 2.5, 4)
@@ -54,7 +59,7 @@ class Servers:
 
     def _impair(self, machine: Machine, what: str, seconds: float, repair: Callable[[], None]) -> None:
         stage = self._stage
-        stage.tell(f"server {machine.node} {what} for {seconds} s")
+        stage.tell(f"server {machine.node} {what} for {seconds:g} s")
         self._faults.append((machine, stage.now_s + seconds))
         self.last_began_s = stage.now_s
 
@@ -64,7 +69,7 @@ class Servers:
 
         stage.after(seconds, end)
 
-    def _isolate(self, machine: Machine, seconds: float) -> None:
+    def isolate(self, machine: Machine, seconds: float) -> None:
         """Cut a server's links to the other servers. The clients still reach it."""
         network, others = self._world.network, [node for node in self._world.nodes if node != machine.node]
         links = [link for node in others for link in ((machine.node, node), (node, machine.node))]
@@ -93,7 +98,7 @@ class Servers:
             self._impair(machine, "loses power", source.choice((0.05, 0.05, 0.6, 1.5)), machine.start)
             machine.cut_power("the story")
             if source.random() < 0.3:  # Clients then meet the server before it has recovered what it lost.
-                self._isolate(machine, source.choice(DURATIONS_S))
+                self.isolate(machine, source.choice(DURATIONS_S))
             if self._stage.story.is_replicated:
                 self._stage.reach("log tails lost")
 
@@ -113,7 +118,39 @@ class Servers:
 
     def cut_off(self, source: random.Random, seconds: float | None = None) -> None:
         if machine := self._victim(source):
-            self._isolate(machine, seconds or source.choice(DURATIONS_S))
+            self.isolate(machine, seconds or source.choice(DURATIONS_S))
+
+    def separate_leaders(self, group: GroupId, seconds: float) -> None:
+        """Cut the link from the metadata group's leader to this group's. Both groups keep their quorums."""
+        leaders = self._world.leader(CATALOGUE_GROUP), self._world.leader(group)
+        machines = [one for one in self._world.nodes.values() if one.server is not None and one.server in leaders]
+        if len(machines) == 2:
+            one, other = machines
+            links = [(one.node, other.node), (other.node, one.node)]
+            heal = partial(self._world.network.heal, links)
+            self._impair(one, f"cannot reach server {other.node}", seconds, heal)
+            self._faults.append((other, self._stage.now_s + seconds))
+            self._world.network.cut(links)
+
+    def copy_directory(self, machine: Machine) -> MemoryFileSystem:
+        """Stop the server briefly, and return a copy of its disk."""
+        self._impair(machine, "stops for a copy of its directory", 0.05, machine.start)
+        machine.kill("the story")
+        return copy.deepcopy(machine.filesystem)
+
+    def run_on_copy(self, machine: Machine, older: MemoryFileSystem, seconds: float) -> None:
+        """Run the server on the copy, out of reach of the peers that would reject it. Then return its own disk."""
+        machine.kill("the story")
+        current = machine.mount(older)
+
+        def restore() -> None:
+            machine.kill("the story")
+            machine.mount(current)
+            machine.start()
+
+        self._impair(machine, "runs on the older copy", seconds, restore)
+        self.isolate(machine, seconds)
+        machine.start()
 
     def restart_all(self, source: random.Random) -> None:
         for machine in self._world.nodes.values():

@@ -20,6 +20,7 @@ from paramserver.lab.simulation.unattended.scenario import Place
 from paramserver.lab.simulation.unattended.world import World
 from paramserver.lab.simulation.waivers import waive
 from paramserver.server.config import REPLICATED
+from paramserver.worker.pull.replicas import PullPolicy
 
 LEASE_MS = 1000
 TIMEOUT_S = 3.0
@@ -80,18 +81,18 @@ class Stage:
         self._programs.append(Program(self.world.scheduler, name, work))
         return self._programs[-1]
 
-    def new_client(self, name: str) -> SimulatedClient:
+    def new_client(self, name: str, policy: PullPolicy = PullPolicy.LEAST_OUTSTANDING) -> SimulatedClient:
         """Return the client of a new process, which has not connected yet."""
         servers = [address_of(node) for node in self.world.nodes]
-        client = SimulatedClient(self.world, f"{name} (process {len(self._clients)})", servers)
+        client = SimulatedClient(self.world, f"{name} (process {len(self._clients)})", servers, policy=policy)
         client.timeout = TIMEOUT_S
         self._clients.append(client)
         return client
 
     @contextlib.contextmanager
-    def client(self, name: str) -> Iterator[SimulatedClient]:
+    def client(self, name: str, policy: PullPolicy = PullPolicy.LEAST_OUTSTANDING) -> Iterator[SimulatedClient]:
         """Connect a process that ends with the block."""
-        client = self.new_client(name)
+        client = self.new_client(name, policy)
         try:
             client.connect()
             yield client
