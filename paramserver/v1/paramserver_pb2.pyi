@@ -1147,9 +1147,8 @@ global___OpenSessionResponse = OpenSessionResponse
 
 @typing.final
 class CreateModelRequest(google.protobuf.message.Message):
-    """Group 0 applies a command exactly once per (session, sequence). `stripes` means that the client understands
-    `Shard.stride`. Without it, a new model is not striped, and a request for an existing striped model is rejected.
-    `shifts` means that the client supports shifted tables, which let the server spread small tables over the groups.
+    """Group 0 applies a command exactly once per (session, sequence). `stripes` and `shifts` mean that the client
+    understands `Shard.stride` and shifted tables. The server rejects a request without them, and a load without `parts`.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor

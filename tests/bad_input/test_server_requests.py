@@ -244,6 +244,22 @@ def test_all_spec_problems_are_reported_together(anna: Client) -> None:
 # --- Names
 
 
+@pytest.mark.parametrize(
+    ("method", "fields"),
+    [
+        ("CreateModel", {}),
+        ("CreateModel", {"stripes": True}),
+        ("LoadModel", {"stripes": True, "shifts": True}),
+    ],
+)
+def test_an_unsupported_client_is_told_to_upgrade(anna: Client, method: str, fields: dict[str, bool]) -> None:
+    kind = getattr(pb, f"{method}Request")
+    error = expect_rpc_error(lambda: anna.command(method, kind, spec=spec("unsupported"), **fields))
+    assert error.code() is Code.FAILED_PRECONDITION
+    assert "older than 0.12.0" in (error.details() or "")
+    assert "upgrade the client" in detail(error).hint
+
+
 def test_unknown_model_or_block_is_not_found(anna: Client, model: pb.ModelDescription) -> None:
     """Describing an unknown model, claiming one of its ranks and pushing a block past the end of a model all fail
     with NOT_FOUND.

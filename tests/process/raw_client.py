@@ -173,7 +173,7 @@ class Client:
         return self.call(method, request)
 
     def create(self, wanted: pb.ModelSpec) -> pb.ModelDescription:
-        return self.command("CreateModel", pb.CreateModelRequest, spec=wanted)
+        return self.command("CreateModel", pb.CreateModelRequest, spec=wanted, stripes=True, shifts=True)
 
     def claim_rank(self, model: pb.ModelDescription, rank: int) -> pb.ClaimRankResponse:
         identity = {"model": model.model, "generation": model.generation}
@@ -188,7 +188,7 @@ class Client:
         def fill(shard: Any, again: bool) -> None:
             stream = self.stream(model, shard.group, initialization_epoch=claim.epoch, method="Initialize")
             assert stream.receive().header.status == pb.STREAM_OPEN
-            for block in range(shard.first_block, shard.first_block + shard.blocks):
+            for block in blocks_in(shard):
                 stream.push(block, 0, block_of(weights, block), kind=pb.INITIAL)
             stored = [frame.header.status for frame in stream.finish()]
             assert len(stored) == shard.blocks
@@ -258,8 +258,13 @@ def block_of(values: np.ndarray, block: int) -> np.ndarray:
     return values[block * BLOCK_ELEMENTS : (block + 1) * BLOCK_ELEMENTS]
 
 
+def blocks_in(shard: pb.Shard) -> range:
+    stride = shard.stride or 1
+    return range(shard.first_block, shard.first_block + shard.blocks * stride, stride)
+
+
 def blocks_of(model: pb.ModelDescription) -> Iterator[tuple[int, int]]:
-    """Yield (group, block) pairs in block order."""
+    """Yield (group, block) pairs, with each group's blocks in ascending order."""
     for shard in model.shards:
-        for block in range(shard.first_block, shard.first_block + shard.blocks):
+        for block in blocks_in(shard):
             yield shard.group, block

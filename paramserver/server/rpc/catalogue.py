@@ -254,12 +254,11 @@ class CatalogueService:
 
     async def _create_model(self, request: pb.CreateModelRequest, context: Context) -> pb.ModelDescription:
         caller = _caller(request.session, request.sequence, request.secret)
+        _check_client(request)
         spec = await self._asked_spec(request.spec)
         self._check_streams(spec)
         self._check_not_internal(spec)
-        return protos.from_model(
-            await self._leader.lifecycle.create_model(caller, spec, stripes=request.stripes, shifts=request.shifts)
-        )
+        return protos.from_model(await self._leader.lifecycle.create_model(caller, spec))
 
     def _check_streams(self, spec: ModelSpec) -> None:
         """Reject a new model whose ranks need more push streams than the servers allow.
@@ -274,15 +273,14 @@ class CatalogueService:
 
     async def _load_model(self, request: pb.LoadModelRequest, context: Context) -> pb.LoadModelResponse:
         caller = _caller(request.session, request.sequence, request.secret)
+        _check_client(request)
         loaded, spec = read(CheckpointOrigin, request), await self._asked_spec(request.spec)
         model = await self._leader.lifecycle.load_model(
             caller,
             spec,
             loaded,
-            stripes=request.stripes,
-            shifts=request.shifts,
             changes=request.changes,
-            parts=request.parts if request.HasField("parts") else None,
+            parts=request.parts,
             replacement=self._allowed_replacement(request.replacement, spec.name),
         )
         return pb.LoadModelResponse(
@@ -458,6 +456,17 @@ async def _spec(message: pb.ModelSpec) -> ModelSpec:
     if message.ByteSize() > SPEC_BYTES_LARGE:
         return await asyncio.to_thread(valid_spec_from_proto, message)
     return valid_spec_from_proto(message)
+
+
+def _check_client(request: pb.CreateModelRequest | pb.LoadModelRequest) -> None:
+    """Reject a request that lacks a field which every supported client sends. Its sender would misplace the data."""
+    lacks_parts = isinstance(request, pb.LoadModelRequest) and not request.HasField("parts")
+    if not request.stripes or not request.shifts or lacks_parts:
+        raise Refusal(
+            Reason.CONFLICT,
+            "cannot create or load the model, because this client is older than 0.12.0",
+            hint="upgrade the client to the servers' release",
+        )
 
 
 def _caller(session: int, sequence: int, secret: bytes) -> SessionProof:

@@ -112,14 +112,8 @@ class Lifecycle:
         self._holds = holds
         self._memory = MemoryAdmission(machine, leader.survey, leader.now_ms)
 
-    async def create_model(
-        self, caller: SessionProof, spec: ModelSpec, *, stripes: bool = False, shifts: bool = False
-    ) -> ModelRecord:
-        """Create the model or find the existing one, and return it once all its groups have it (M2 created-everywhere).
-
-        `stripes` and `shifts` tell whether the client supports striped models (`sharding.py`) and shifted tables
-        (`table_shifts.py`).
-        """
+    async def create_model(self, caller: SessionProof, spec: ModelSpec) -> ModelRecord:
+        """Create or find the model, and return it once all its groups have it (M2 created-everywhere)."""
         reconciler = self._leader.require_leadership().reconciler
         refuse_problems(spec.validate())
         spec = replace(spec, name=self._machine.known_as(spec.name))
@@ -135,28 +129,13 @@ class Lifecycle:
                 condition=Condition.LOADING,
                 retry_after_ms=LOADING_RETRY_MS,
             )
-        rule, groups = self._rule(spec, stripes=stripes), tuple[GroupId, ...]()
+        rule, groups = self._rule(spec), tuple[GroupId, ...]()
         if existing is None:
             self._check_all_nodes_know(with_shifts(spec, [0] * len(spec.tables)))
-            spec, groups = await self._place(spec, rule, shifts=shifts)
+            spec, groups = await self._place(spec, rule)
         spec = self._storable(spec if existing is None else replace(spec, history=existing.spec.history))
         answer = await self._commit_spec(caller, CreateModel(spec, rule, groups))
-        model = await self._complete(reconciler, answer.value)
-        if not stripes and any(shard.stride > 1 for shard in model.shards):
-            raise Refusal(
-                Reason.CONFLICT,
-                f"model {spec.name!r} is striped over the groups, which this client does not support",
-                field="stripes",
-                hint="upgrade the client",
-            )
-        if not shifts and any(table.shift for table in model.spec.tables):
-            raise Refusal(
-                Reason.CONFLICT,
-                f"the tables of model {spec.name!r} are spread over the groups, which this client does not support",
-                field="shifts",
-                hint="upgrade the client",
-            )
-        return model
+        return await self._complete(reconciler, answer.value)
 
     async def load_model(
         self,
@@ -164,10 +143,8 @@ class Lifecycle:
         spec: ModelSpec,
         loaded: CheckpointOrigin,
         *,
-        stripes: bool = False,
-        shifts: bool = False,
         changes: bool = False,
-        parts: int | None = 0,
+        parts: int = 0,
         replacement: Replacement = Replacement.UNSTATED,
     ) -> ModelRecord:
         """Create the first or next generation of the named model, and return it once all its groups have it.
@@ -176,8 +153,7 @@ class Lifecycle:
         `replacement` would not allow that, the load is rejected before it sends anything.
 
         The checkpoint of an asynchronous model counts the pushes of each part of its tables. If the counts differ, the
-        rows must be loaded into the same parts as before, and `parts` is their number. It is 0 if any division will do,
-        and None from a client that is too old to tell.
+        rows must be loaded into the same parts as before, and `parts` is their number. It is 0 if any division will do.
         """
         reconciler = self._leader.require_leadership().reconciler
         refuse_problems(spec.validate())
@@ -186,8 +162,6 @@ class Lifecycle:
         spec = replace(spec, name=self._machine.known_as(spec.name))
         self._check_all_nodes_know(spec)
         saved_shifts = [table.shift for table in spec.tables]
-        if parts is None:
-            parts = self._likely_parts(spec)
         if changes:
             require(NAMED_TABLES, self._leader.lacking, "changing a model")
         else:
@@ -198,9 +172,9 @@ class Lifecycle:
             self._refuse_unexpected_drops(spec, loads=True)
             spec = replace(await self._grow_existing(caller, spec), history=spec.history)
         spec = self._storable(spec)
-        rule = self._rule(spec, stripes=stripes)
+        rule = self._rule(spec)
         spec, copy_of = with_shifts(spec, saved_shifts), self._with_same_tables(spec) if changes else 0
-        spec, groups = await self._place(spec, rule, shifts=shifts, parts=parts, copy_of=copy_of)
+        spec, groups = await self._place(spec, rule, parts=parts, copy_of=copy_of)
         try:
             answer = await self._commit_spec(caller, LoadModel(spec, loaded, rule, changes, groups))
         except NotApplied as refused:
@@ -307,21 +281,14 @@ class Lifecycle:
         shifts = [table.shift for table in found.spec.tables]
         return found.model if with_shifts(spec, shifts).tables == found.spec.tables else 0
 
-    def _likely_parts(self, spec: ModelSpec) -> int:
-        """Return `parts` for the load of an older client. The checkpoint probably has those of the present model."""
-        if not spec.mode.asynchronous:
-            return 0
-        existing = self._machine.named(spec.name)
-        return len(self._machine.groups) - 1 if existing is None else len(existing.shards)
-
     async def _place(
-        self, spec: ModelSpec, rule: ShardingRule, *, shifts: bool, parts: int = 0, copy_of: ModelId = 0
+        self, spec: ModelSpec, rule: ShardingRule, *, parts: int = 0, copy_of: ModelId = 0
     ) -> tuple[ModelSpec, tuple[GroupId, ...]]:
         """Return the spec with its tables' shifts, and the groups for the command. `parts` keeps the spec's shifts."""
         if not spec.tables:
             await self._memory.check(spec, self._machine.shards_for(spec, rule))
             return spec, ()
-        may_shift = shifts and not self._leader.lacking(SHIFTED_TABLES)
+        may_shift = not self._leader.lacking(SHIFTED_TABLES)
 
         def shifted(count: int) -> ModelSpec:
             if count == parts:
@@ -331,18 +298,14 @@ class Lifecycle:
         wanted = len(self._machine.groups) - 1 if self._leader.lacking(CHOSEN_GROUPS) else parts
         return await self._memory.place_tables(spec, rule, wanted, shifted, copy_of=copy_of)
 
-    def _rule(self, spec: ModelSpec, *, stripes: bool) -> ShardingRule:
+    def _rule(self, spec: ModelSpec) -> ShardingRule:
         """Choose between striped shards, which assign blocks to groups round-robin, and contiguous shards.
 
         Stripes are faster only if workers send gradients while the backward pass is still running. They do not affect
         results, so a model is not rejected if some node is too old to support them. It gets contiguous shards instead.
         """
         in_steps = spec.mode not in (Mode.ROUNDS, Mode.PUBLISHED)
-        return (
-            ShardingRule.STRIPES
-            if stripes and in_steps and not self._leader.lacking(STRIPES)
-            else ShardingRule.BY_BYTES
-        )
+        return ShardingRule.STRIPES if in_steps and not self._leader.lacking(STRIPES) else ShardingRule.BY_BYTES
 
     def _check_all_nodes_know(self, spec: ModelSpec) -> None:
         """Raise `Refusal` if some node may lack a feature that the model needs.

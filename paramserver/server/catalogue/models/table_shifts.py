@@ -15,11 +15,6 @@ import numpy as np
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.tables.spec import BUCKET_ROWS_MIN
 
-GAIN_MIN = 1.1
-"""Older clients cannot open a model with shifts. Shifts are therefore used only if they reduce the busiest group's load
-by at least this factor.
-"""
-
 
 def with_shifts(spec: ModelSpec, shifts: Iterable[int]) -> ModelSpec:
     tables = tuple(replace(table, shift=shift) for table, shift in zip(spec.tables, shifts, strict=True))
@@ -39,4 +34,4 @@ def even_shifts(spec: ModelSpec, parts: int) -> list[int]:
         rotated = loads[position][rotations]
         shifts[position] = int(np.argmin((rotated * total).sum(axis=1)))
         total += rotated[shifts[position]]
-    return shifts if np.sum(loads, axis=0).max() >= GAIN_MIN * total.max() else [0] * len(loads)
+    return shifts if np.sum(loads, axis=0).max() > total.max() else [0] * len(loads)

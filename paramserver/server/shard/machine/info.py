@@ -126,8 +126,7 @@ class ShardInfo:
 
     def not_here(self, field: str, block: int) -> Refusal:
         """Build the error for a request that names a block of another group."""
-        hint = "the model is striped, which clients of earlier releases do not support" if self.numbers.step > 1 else ""
-        return invalid(field, f"{describe(self.numbers)} in this group", block, reason=Reason.NOT_FOUND, hint=hint)
+        return invalid(field, f"{describe(self.numbers)} in this group", block, reason=Reason.NOT_FOUND)
 
 
 def first_info(create: CreateShard) -> ShardInfo:

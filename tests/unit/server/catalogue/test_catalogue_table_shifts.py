@@ -41,9 +41,13 @@ def test_small_tables_spread_evenly(sizes, parts, limit):
         assert sorted(bucket for part in range(parts) for bucket in table.part(part, parts)) == [*range(table.buckets)]
 
 
-@pytest.mark.parametrize("sizes", [[1000], [10**7] * 4])
-def test_a_model_that_gains_little_stays_readable_for_older_clients(sizes):
-    spec = spec_of(sizes)
+def test_a_small_gain_is_used():
+    spec = spec_of([10**7, 10, 10])
+    assert busiest_over_mean(with_shifts(spec, even_shifts(spec, 3)), 3) < busiest_over_mean(spec, 3) < 1.1
+
+
+def test_a_model_that_gains_nothing_has_no_shifts():
+    spec = spec_of([1000])
     assert not any(even_shifts(spec, 3))
     assert "shift" not in spec.tables[0].to_json()
 
