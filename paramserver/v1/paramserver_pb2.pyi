@@ -2630,8 +2630,6 @@ class LookupRequest(google.protobuf.message.Message):
     LANE_KEY_FIELD_NUMBER: builtins.int
     MIN_CLOCKS_FIELD_NUMBER: builtins.int
     PIN_FIELD_NUMBER: builtins.int
-    KEEP_LANE_FIELD_NUMBER: builtins.int
-    SMALL_LOOKUPS_FIELD_NUMBER: builtins.int
     MIN_EDITS_FIELD_NUMBER: builtins.int
     UNCONFIRMED_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
@@ -2650,12 +2648,6 @@ class LookupRequest(google.protobuf.message.Message):
     lane: builtins.int
     lane_key: builtins.bytes
     pin: builtins.int
-    keep_lane: builtins.bool
-    """Asks for a data connection (lane) instead of rows. The server responds with an offer, and serves LookupRequests on
-    that lane until the call ends. Servers before 0.5.0 ignore this field.
-    """
-    small_lookups: builtins.bool
-    """With `keep_lane`, a hint that the responses will be small. It affects only speed."""
     min_edits: builtins.int
     """A replica that has applied fewer EditRows commands rejects the lookup."""
     unconfirmed: builtins.bool
@@ -2687,13 +2679,11 @@ class LookupRequest(google.protobuf.message.Message):
         lane_key: builtins.bytes = ...,
         min_clocks: collections.abc.Iterable[builtins.int] | None = ...,
         pin: builtins.int = ...,
-        keep_lane: builtins.bool = ...,
-        small_lookups: builtins.bool = ...,
         min_edits: builtins.int = ...,
         unconfirmed: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["min_version", b"min_version", "page", b"page", "version", b"version", "want", b"want"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["block", b"block", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "generation", b"generation", "group", b"group", "keep_lane", b"keep_lane", "keys", b"keys", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_edits", b"min_edits", "min_version", b"min_version", "model", b"model", "page", b"page", "pin", b"pin", "placement_epoch", b"placement_epoch", "small_lookups", b"small_lookups", "unconfirmed", b"unconfirmed", "version", b"version", "want", b"want"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["block", b"block", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "generation", b"generation", "group", b"group", "keys", b"keys", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_edits", b"min_edits", "min_version", b"min_version", "model", b"model", "page", b"page", "pin", b"pin", "placement_epoch", b"placement_epoch", "unconfirmed", b"unconfirmed", "version", b"version", "want", b"want"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["want", b"want"]) -> typing.Literal["version", "min_version"] | None: ...
 
 global___LookupRequest = LookupRequest
@@ -2763,24 +2753,6 @@ class PreparedModel(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "cluster", b"cluster", "generation", b"generation", "groups", b"groups", "lane", b"lane", "model", b"model", "placement_epoch", b"placement_epoch"]) -> None: ...
 
 global___PreparedModel = PreparedModel
-
-@typing.final
-class LookupRequests(google.protobuf.message.Message):
-    """The payload of a client's frame on a lane for lookups. The server sends the frames of each request in order."""
-
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    REQUESTS_FIELD_NUMBER: builtins.int
-    @property
-    def requests(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___LookupRequest]: ...
-    def __init__(
-        self,
-        *,
-        requests: collections.abc.Iterable[global___LookupRequest] | None = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["requests", b"requests"]) -> None: ...
-
-global___LookupRequests = LookupRequests
 
 @typing.final
 class PageRequest(google.protobuf.message.Message):

@@ -3,7 +3,7 @@
 The first DEDICATED_MAX lanes each get two blocking threads (`paramserver.net.lane_threads`), which is fastest. All
 other lanes share POLLERS threads that use non-blocking sockets. The number of threads is therefore limited however many
 workers connect, and a stalled client does not delay the others. Small frames cost less than the hand-over between two
-threads, so the server's event loop serves lanes for small lookups and small asynchronous pushes itself.
+threads, so the server's event loop serves lanes for small asynchronous pushes itself.
 """
 
 from __future__ import annotations
@@ -282,7 +282,7 @@ class _Shared:
             self._writable()
 
     def _writable(self) -> None:
-        """Send the queued frames together, so that the client wakes once for all parts of a lookup."""
+        """Send the queued frames together, so that the client wakes once for all of them."""
         try:
             while frames := tuple(self._unsent)[:FRAMES_PER_SEND]:  # Another thread may append to the queue.
                 sent = self._socket.sendmsg([part for parts in frames for part in parts])

@@ -20,15 +20,11 @@ from paramserver.consensus.runtime.threads.mailbox import PostLetter
 from paramserver.net import lanes
 from paramserver.net.lane_threads import LaneCallbacks, notify
 from paramserver.server.rpc.calls import Context
-from paramserver.server.rpc.lane_pool import LaneThreadPool, on_this_loop
+from paramserver.server.rpc.lane_pool import LaneThreadPool
 from paramserver.server.rpc.lane_server import LaneListener
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, block_header, encode_block
 
-NOWAIT_BYTES_MAX = 256 << 10
-"""A lane may hold unsent frames of this total size that do not count toward `--pulls-bytes-max`."""
-FRAME_BYTES = 1024
-"""The estimated memory of a queued frame in addition to its payload."""
 SHARE = 4
 """Pulls may use at most 1 / SHARE of a node's lanes."""
 
@@ -38,43 +34,29 @@ SendOffer: TypeAlias = Callable[[lanes.LaneOffer], Awaitable[None]]
 class ServedPullLane:
     """The server's end of a lane for pulls. Its public methods run on the event loop.
 
-    `post` schedules a function on that loop. `ended` is called when the lane can no longer send. With `reads`, the
-    client may send requests on the lane. If `threads` is None, the event loop itself sends and receives.
+    `post` schedules a function on that loop. `ended` is called when the lane can no longer send.
     """
 
     def __init__(
         self,
         lane: lanes.Lane,
         key: bytes,
-        threads: LaneThreadPool | None,
+        threads: LaneThreadPool,
         post: PostLetter,
         ended: Callable[[ServedPullLane], None],
-        *,
-        reads: bool = False,
     ) -> None:
-        self._requests: asyncio.Queue[memoryview | None] = asyncio.Queue()
         self.key = key
-        self._notify = partial(notify, asyncio.get_running_loop().call_soon if threads is None else post)
+        self._notify = partial(notify, post)
         self._told = ended
         self._problem: Exception | None = None
         self._over = False
         self._written = asyncio.Event()
-        self._queued = self._done = self._awaited = 0
-        """The numbers of the last frame that was queued, that was sent, and that `_write` waits for."""
-        self._unsent_bytes = 0
-        """The size of the frames that `write_nowait` has queued since the lane last had no unsent frame."""
-        carrier = on_this_loop if threads is None else threads.carrier
-        self._threads = carrier(
-            lane,
-            LaneCallbacks(received=self._received if reads else _nothing_comes, sent=self._sent, ended=self._ended),
+        self._queued = self._done = 0
+        """The numbers of the last frame that was queued, and of the last frame that was sent."""
+        self._threads = threads.carrier(
+            lane, LaneCallbacks(received=_nothing_comes, sent=self._sent, ended=self._ended)
         )
         self._threads.start()
-
-    async def read(self) -> memoryview | None:
-        """Return the payload of the client's next frame, or None if the lane has ended."""
-        payload = await self._requests.get()
-        self._threads.taken()
-        return payload
 
     async def write(self, frame: BlockFrame) -> None:
         """Send a block, and return when the kernel has accepted all of it.
@@ -83,22 +65,6 @@ class ServedPullLane:
         """
         await self._write(block_header(frame), frame.payload)
 
-    @property
-    def room(self) -> int:
-        """The largest payload that `write_nowait` accepts now. It is negative if the lane accepts none."""
-        if self._queued <= self._done:
-            self._unsent_bytes = 0
-        return -1 if self._over else NOWAIT_BYTES_MAX - self._unsent_bytes
-
-    def write_nowait(self, frame: BlockFrame) -> bool:
-        """Queue a frame if the lane has room for it, and return whether it was queued."""
-        if len(frame.payload) > self.room:
-            return False
-        self._queued += 1
-        self._unsent_bytes += len(frame.payload) + FRAME_BYTES
-        self._threads.send(block_header(frame), frame.payload)
-        return True
-
     async def end(self) -> None:
         """Send the frame that marks the end of the pull."""
         await self._write(*lanes.END)
@@ -106,7 +72,7 @@ class ServedPullLane:
     async def _write(self, header: bytes, payload: memoryview | bytes) -> None:
         if not self._over:
             self._written.clear()
-            self._queued = self._awaited = self._queued + 1
+            self._queued += 1
             self._threads.send(header, payload)
             await self._written.wait()
         if isinstance(self._problem, BlockingIOError):
@@ -121,17 +87,13 @@ class ServedPullLane:
         self._over, self._problem = True, problem
         self.close()
         self._written.set()
-        self._requests.put_nowait(None)
         self._told(self)
 
     # --- On the lane's threads
 
-    def _received(self, _header: bytes, payload: memoryview) -> None:
-        self._notify(partial(self._requests.put_nowait, payload))
-
     def _sent(self) -> None:
         self._done += 1
-        if self._done == self._awaited:
+        if self._done == self._queued:
             self._notify(self._written.set)
 
     def _ended(self, problem: Exception | None) -> None:
@@ -154,14 +116,11 @@ class ServedPullLanes:
         self._idle: dict[bytes, ServedPullLane] = {}
         """The idle lanes by key, starting with the least recently used."""
 
-    async def take(
-        self, key: bytes, context: Context, *, reads: bool = False, small: bool = False
-    ) -> ServedPullLane | None:
+    async def take(self, key: bytes, context: Context) -> ServedPullLane | None:
         """Return the idle lane for `key`, or wait for the client to open a new lane.
 
         In both cases, the first reply on the gRPC call tells the client which lane is used. Return None if no lane is
-        available. Raise `Refusal` if the client does not connect. With `small`, the client expects only small frames,
-        so a new lane gets no threads.
+        available. Raise `Refusal` if the client does not connect.
         """
         lane = self._idle.pop(key, None)
         if lane is not None:
@@ -174,8 +133,7 @@ class ServedPullLanes:
         found = await self._opened(lambda offer: context.write(lanes.encode_offer(offer)))
         if found is None:
             return None
-        threads = None if small else self._listener.threads
-        lane = ServedPullLane(*found, threads, self._post, self._ended, reads=reads)
+        lane = ServedPullLane(*found, self._listener.threads, self._post, self._ended)
         self._open.add(lane)
         self._listener.open += 1
         return lane

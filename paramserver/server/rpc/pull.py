@@ -110,11 +110,8 @@ class PullService:
         """The number of pulls in progress."""
         return self._places.taken
 
-    async def confirm(self, wanted: Iterable[PullRequirement]) -> dict[GroupId, Confirmation]:
-        """Confirm the groups of all linearizable pulls in one round. May raise `Refusal`, and has no deadline."""
-        return await self.confirm_groups(one.group for one in wanted if one.linearizable)
-
     async def confirm_groups(self, groups: Iterable[GroupId]) -> dict[GroupId, Confirmation]:
+        """Confirm these groups in one round. May raise `Refusal`, and has no deadline."""
         distinct = dict.fromkeys(groups)
         return await self._freshness.confirm_all(distinct) if distinct else {}
 
@@ -123,7 +120,7 @@ class PullService:
     ) -> AsyncGenerator[BlockFrame, None]:
         """Yield the requested blocks in order, each as soon as it is available. May raise `Refusal`.
 
-        `confirmed` is the result of `confirm` for this pull, if the caller has one.
+        `confirmed` is the result of `confirm_groups` for this pull, if the caller has one.
         """
         cap_s = SERVER_DEADLINE_MS / 1000
         deadline = _now_s() + (cap_s if time_left_s is None else min(time_left_s, cap_s))

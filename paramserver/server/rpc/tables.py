@@ -27,7 +27,6 @@ from paramserver.model.spec import TABLES_MAX
 from paramserver.numerics.tables.keys import HASH, Hashes, check_hashes
 from paramserver.server.features import FENCED_EDITS, NAMED_TABLES, require
 from paramserver.server.rpc.calls import Context
-from paramserver.server.rpc.freshness import Confirmation
 from paramserver.server.rpc.futures import result_of
 from paramserver.server.rpc.pull import PullRequirement, PullService, checked
 from paramserver.server.rpc.rank_values import commit
@@ -122,12 +121,10 @@ class Lookup:
         self._replicas = replicas
         self._room = room
 
-    async def frames(
-        self, time_left_s: float | None, confirmed: Confirmation | None = None
-    ) -> AsyncGenerator[BlockFrame, None]:
+    async def frames(self, time_left_s: float | None) -> AsyncGenerator[BlockFrame, None]:
         """Yield one or more frames with rows, all of the same version. May raise `Refusal` or `NoRoom`."""
         reject_if_behind(self._replicas.get(self.wanted.group), self.wanted)
-        async with contextlib.aclosing(self._puller.frames(self.wanted, time_left_s, confirmed)) as pulled:
+        async with contextlib.aclosing(self._puller.frames(self.wanted, time_left_s)) as pulled:
             head = await anext(pulled)
             replica = self._replicas.get(self.wanted.group)
             shard = None if replica is None else replica.shard(self.wanted.model)
@@ -149,22 +146,6 @@ class Lookup:
                     raise frames
                 for frame in frames:
                     yield frame
-
-    def at_once(self, confirmed: Confirmation | None, bytes_max: int) -> BlockFrame | None:
-        """Return up to `bytes_max` bytes of rows without waiting, or None if the caller must use `frames`."""
-        wanted, replica = self.wanted, self._replicas.get(self.wanted.group)
-        shard, block = None if replica is None else replica.shard(wanted.model), wanted.blocks[0]
-        if wanted.pin or self._page is not None or not isinstance(shard, TableShard):
-            return None
-        if block < shard.info.layout.blocks or (found := self._puller.available(wanted, confirmed)) is None:
-            return None
-        hashes, size = self._checked_keys(shard)
-        if size > bytes_max:
-            return None
-        version, age_ms = found
-        head = BlockFrame(block=block, step=version, version=version, status=BlockStatus.VALUE, age_ms=age_ms)
-        frames = _read_if_free(shard, hashes, head)
-        return frames[0] if isinstance(frames, list) else None
 
     def _checked_keys(self, shard: TableShard) -> tuple[list[Hashes], int]:
         check_edits(shard, self._min_edits)
