@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Builds deploy/Containerfile with podman, in a private image store under the given directory. Also extracts three
-# earlier releases into that directory, and builds their images.
+# Builds deploy/Containerfile with podman, in a private image store under the given directory. Also extracts the
+# previous release into that directory, and builds its image.
 # The base images are Debian with its own Python, from debootstrap. The build therefore needs no registry.
 set -eu
 cd "$(dirname "$0")/.."
 STORE=$1
-declare -A PREVIOUS=([0.6.0]=bf8fb775 [0.9.0]=3beeab81 [0.10.0]=72ae5b25)
+PREVIOUS=0.12.0 PREVIOUS_COMMIT=47fa3cdd
 mkdir -p "$STORE"
 export CONTAINERS_STORAGE_CONF=$STORE/storage.conf CONTAINERS_CONF=$STORE/containers.conf
 cat > "$CONTAINERS_STORAGE_CONF" <<END
@@ -41,12 +41,10 @@ if ! podman image exists $BASE; then
 fi
 # Kubernetes looks for an image without a registry under docker.io/library.
 LIBRARY=docker.io/library
-for version in "${!PREVIOUS[@]}"; do
-    mkdir -p "$STORE/$version"
-    git archive -o "$STORE/previous.tar" "${PREVIOUS[$version]}"
-    tar -C "$STORE/$version" -xf "$STORE/previous.tar"
-    podman image exists "$LIBRARY/paramserver:$version" || release "$STORE/$version" "$LIBRARY/paramserver:$version"
-done
+mkdir -p "$STORE/$PREVIOUS"
+git archive -o "$STORE/previous.tar" $PREVIOUS_COMMIT
+tar -C "$STORE/$PREVIOUS" -xf "$STORE/previous.tar"
+podman image exists $LIBRARY/paramserver:$PREVIOUS || release "$STORE/$PREVIOUS" $LIBRARY/paramserver:$PREVIOUS
 release . paramserver
 podman tag localhost/paramserver $LIBRARY/paramserver:latest
 derive $LIBRARY/pause "FROM $BASE-slim" 'ENTRYPOINT ["sleep", "infinity"]'

@@ -15,8 +15,9 @@ import pytest
 from paramserver.processes.child import Child
 
 DEPLOY = Path(__file__).resolve().parents[3] / "deploy"
-PREVIOUS = DEPLOY.parent / ".venv-deploy-images"
-"""The files of each previous release, from tools/test_image.sh."""
+PREVIOUS_VERSION = "0.12.0"
+PREVIOUS = DEPLOY.parent / ".venv-deploy-images" / PREVIOUS_VERSION
+"""The files of the previous release, from tools/test_image.sh."""
 
 
 class Daemons:

@@ -230,12 +230,11 @@ def test_shrinking_is_rejected_until_the_volumes_are_released(api: Daemons) -> N
     assert release.objects("statefulset")["paramserver"]["replicas"] == 3
 
 
-def test_an_installation_of_0_9_0_keeps_its_members_and_grows_after_its_upgrade(api: Daemons) -> None:
-    """It has four founders. Growth needs the new chart first, and then a certificate for the new pod."""
+def test_an_installation_of_the_previous_release_keeps_its_members_and_grows(api: Daemons) -> None:
+    """It has four founders. Growth needs a certificate for the new pod."""
     release = Release(api, "previous")
-    release.run("helm", "install", "paramserver", f"{PREVIOUS}/0.9.0/deploy/helm/paramserver", "--set", "replicas=4")
+    release.run("helm", "install", "paramserver", f"{PREVIOUS}/deploy/helm/paramserver", "--set", "replicas=4")
     members = release.container("statefulset")["env"]["PARAMSERVER_MEMBERS"]
-    assert "upgrade with replicas=4" in release.rejection(replicas=5)
     release.run("helm", "upgrade", "paramserver", str(chart.CHART), "--reuse-values")
     release.run("kubectl", "get", "role", "paramserver")
     assert "lacks paramserver-5.paramserver.crt" in release.rejection(replicas=5)

@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.adapters.deploy.daemons import DEPLOY, PREVIOUS
+from tests.adapters.deploy.daemons import DEPLOY, PREVIOUS, PREVIOUS_VERSION
 from tests.adapters.deploy.kubernetes import PATIENCE_S, Namespace, running_node
 from tests.adapters.deploy.runs import RANKS, HeldRun
 
@@ -234,11 +234,11 @@ def test_each_server_is_rebuilt_after_losing_its_volume(node, expected):
         assert release.finish() == [expected] * 2
 
 
-def upgraded_during_training(space, version, pace_ms=2000, **values):
-    release = Release(space, PREVIOUS / version)
+def upgraded_during_training(space, *flags, pace_ms=2000, **values):
+    release = Release(space, PREVIOUS)
     release.values |= values
     release.values["job"]["command"][-1] = str(pace_ms)
-    release.install("--set", f"image.tag={version}")
+    release.install("--set", f"image.tag={PREVIOUS_VERSION}", *flags)
     release.await_training()
     names = release.addresses()
     release.upgrade()
@@ -287,11 +287,11 @@ def grow_lose_a_pod_and_shrink(release):
 
 
 def test_the_previous_release_is_upgraded_and_resized_during_training(node, expected, report):
-    """After its upgrade, an installation of 0.10.0 is upgraded again during a rebuild. It grows to five servers, heals
-    while a pod stays pending, and shrinks to three. The job ends bit-identically.
+    """After its upgrade, the installation is upgraded again during a rebuild. It grows to five servers, heals while a
+    pod stays pending, and shrinks to three. The job ends bit-identically.
     """
     with Namespace(node, "upgrade") as space:
-        release = upgraded_during_training(space, "0.10.0", pace_ms=6000, growTo=6)
+        release = upgraded_during_training(space, pace_ms=6000, growTo=6)
         for change in (upgrade_during_a_rebuild, grow_lose_a_pod_and_shrink):
             start_s = time.monotonic()
             change(release)
@@ -301,9 +301,10 @@ def test_the_previous_release_is_upgraded_and_resized_during_training(node, expe
 
 
 def test_an_upgrade_from_pod_names_during_training(node, expected):
-    """The upgrade keeps the names that the old certificates cover. The manual's steps then switch to Services."""
+    """The upgrade keeps the names of the pods. The manual's steps then switch to Services."""
     with Namespace(node, "dns-1") as space:
-        release = upgraded_during_training(space, "0.6.0")
+        release = upgraded_during_training(space, "--set", "stableAddresses=false")
+        assert release.addresses().startswith("paramserver-1.paramserver.dns-1.svc:7101,")
         release.follow("operate/older-releases.md", "Switch to stable addresses")
         release.await_servers()
         assert release.addresses().startswith("paramserver-1.dns-1.svc:7101,")

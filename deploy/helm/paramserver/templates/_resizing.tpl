@@ -36,8 +36,8 @@
 {{- fail (printf "replicas is %d, but the servers beyond that number may hold data. Empty them, release their volumes, and repeat the upgrade:\n%s\n" $replicas (join "\n" $steps)) }}
 {{- end }}
 {{- if gt $replicas (max $before $founders) }}
-{{- /* Older servers reject a new one, and a rollout would wait for its pod before it upgrades them. */}}
-{{- if or (not (toJson .spec | contains "\"FOUNDERS\"")) (ne (dig "status" "currentRevision" "" .) (dig "status" "updateRevision" "" .)) }}
+{{- /* An unfinished rollout would wait for the new pod before it upgrades the remaining servers. */}}
+{{- if ne (dig "status" "currentRevision" "" .) (dig "status" "updateRevision" "" .) }}
 {{- fail (printf "replicas can grow only while all servers run this chart; upgrade with replicas=%d, wait for `kubectl -n %s rollout status statefulset/%s`, and then raise it" $before $.Release.Namespace $.Release.Name) }}
 {{- end }}
 {{- if $.Values.tls.nodes }}
