@@ -11,13 +11,17 @@ own name. The names are sent to peers and stored on disk, so they must never cha
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.common.listing import listed
 from paramserver.consensus.core.interface import NodeId
 from paramserver.model.spec import RANKS_DEFAULT, ModelSpec
+from paramserver.wire import previous_release
+
+RELEASE = "release 0.13.0"
+"""Reported by every server from 0.13.0 on, so that the next release can require it in place of a list of features."""
 
 # Features that add arithmetic. `known_answers.py` computes a digest for each.
 
@@ -131,14 +135,30 @@ COMMAND_FEATURES = (
     GUARDED_LOADS,
     OWNERS,
     FULL_TABLES,
+    RELEASE,
     *ASYNCHRONOUS,
 )
 NEVER_REQUIRED = frozenset(
-    {BARRIER_JOBS, VERDICTS, COMPARED_CRCS, STARTS_OPEN, CLUSTER_FACTS, JOINING, DRAINS, RELAYS, OWNERS}
+    {BARRIER_JOBS, VERDICTS, COMPARED_CRCS, STARTS_OPEN, CLUSTER_FACTS, JOINING, DRAINS, RELAYS, OWNERS, RELEASE}
 )
 """The features without which a node can still hold any replica."""
 KNOWN_TO_ALL = frozenset({"sgd", "momentum", "adam", "fp32", "bf16", "fp16", "fixed"})
 """The features that predate negotiation, so every server has them. Never add to this set."""
+
+
+def is_supported(features: Collection[str]) -> bool:
+    """Return whether a node with these features runs at least the minimum version, which is the previous release."""
+    return RELEASE in features or previous_release.FEATURES.issubset(features)
+
+
+def why_too_old(features: Collection[str]) -> str:
+    """Return the end of the handshake's rejection of a node with these features, or an empty string."""
+    if is_supported(features):
+        return ""
+    return (
+        "runs a release before 0.12.0, which cannot run together with 0.13.0; upgrade all servers to 0.12.0 first, or "
+        "stop all servers and start them with 0.13.0"
+    )
 
 
 def needed(spec: ModelSpec) -> list[str]:

@@ -8,5 +8,6 @@
 - `block_runs`: compact representations of sets of blocks.
 - `records`, `locks`: the limits of per-rank state, locks and barriers.
 - `awaited`, `table_usage`: summaries of the status that nodes report.
+- `previous_release`: the signals that only the previous release reads.
 - `kernels`: the documented import path of the C extension.
 """

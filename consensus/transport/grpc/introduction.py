@@ -16,6 +16,7 @@ Invariants:
 * A new start is accepted only once the previous one is gone. If both respond, the new one is a clone.
 * A node with a new directory takes part only after every other member has confirmed its UUID.
 * A node with a new directory founds no cluster once it knows that its cluster exists (I8 one-founding).
+* A node of a release that is too old is rejected, and the rejection names the upgrade step.
 * Nodes that know different random cluster IDs reject each other.
 
 A rejection does not show which of the two nodes is out of date. This module only lists the `disputes`.
@@ -62,7 +63,7 @@ class Objection(Enum):
     OUTDATED = auto()
     """The peer knows a start that this directory lacks."""
     INCOMPATIBLE = auto()
-    """This node's arithmetic differs, or it lacks a feature that is in use."""
+    """This node's release is too old, its arithmetic differs, or it lacks a feature that is in use."""
 
 
 async def _is_gone(_node: NodeId) -> bytes | None:
@@ -160,6 +161,8 @@ class Introductions:
         """
         self.in_use: Callable[[], Collection[str]] = tuple
         """Returns the features that a node needs in order to apply the entries in the logs."""
+        self.why_too_old: Callable[[Collection[str]], str] = lambda _: ""
+        """Returns why a node with these features cannot run with this one and what to do, or an empty string."""
         self._durability = durability
         self._saving = asyncio.Lock()
         self.peer_port = 0
@@ -461,8 +464,10 @@ class Introductions:
         """Return a rejection if the peer's arithmetic is not bit-identical to this node's.
 
         Any difference would make the replicas diverge. A known answer is compared only if both nodes have it. The peer
-        is also rejected if it lacks a feature that is in use.
+        is also rejected if its release is too old, or if it lacks a feature that is in use.
         """
+        if problem := self.why_too_old(answers):
+            return f"version: node {node} {problem}"
         for name, expected in self._known_answers.items():
             if answers.get(name, expected) != expected:
                 return (

@@ -21,6 +21,7 @@ from paramserver.server.catalogue.state import (
     NodeState,
 )
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire import previous_release
 from paramserver.wire.messages import build, read
 from paramserver.wire.protos import shared_spec_proto, view_to_proto
 
@@ -51,8 +52,8 @@ def from_directory(placement: Placement) -> pb.Directory:
         nodes=[from_node(node) for node in placement.nodes.values()],
         groups=[from_members(group, members) for group, members in placement.groups.items()],
         tokens=[from_token(token) for token in placement.tokens.values()],
-        repeats=True,
         facts=from_facts(placement.facts),
+        **previous_release.DIRECTORY,
     )
 
 

@@ -16,7 +16,7 @@ from paramserver.server.catalogue.state import NodeRecord
 from paramserver.server.config import NodeConfig
 from paramserver.server.directory import save as save_directory
 from paramserver.server.disk import Disk
-from paramserver.server.features import CLUSTER_FACTS
+from paramserver.server.features import CLUSTER_FACTS, why_too_old
 from paramserver.server.membership.application import Surroundings
 from paramserver.server.membership.node_features import NodeFeatures
 from paramserver.server.membership.standing import Standing
@@ -101,6 +101,7 @@ class Member:
         parts.groups.moved = dict(self._disk.moved)
         introductions.on_address = parts.groups.adopt_reported_address
         introductions.in_use = self._features.in_use
+        introductions.why_too_old = why_too_old
 
     def _members(self) -> dict[NodeId, NodeRecord]:
         """Return the nodes whose data directories this node knows."""

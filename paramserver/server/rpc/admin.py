@@ -32,6 +32,7 @@ from paramserver.server.shard.leader.leader import ShardLeader
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.reads.table_usage import table_states
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire import previous_release
 from paramserver.wire.messages import build
 from paramserver.wire.methods import Method
 
@@ -155,10 +156,10 @@ class AdminService:
             founding=self._founding(),
             protocol=me.protocol,
             memory_capacity=me.memory_capacity,
-            can_rebalance=True,
             recovered_bytes=self._sources.recovered_bytes(),
             pace=self._sources.pace(),
             suspended=[leader.group for leader in self._leaders() if leader.suspended],
+            **previous_release.NODE_STATUS,
         )
         if not request.brief:
             self._add_awaited(status)
