@@ -84,7 +84,6 @@ class NodeRuntime:
         options: RuntimeOptions | None = None,
         fatal: Callable[[BaseException], None] | None = None,
         cpu_times: CpuTimes = lambda: (0.0, 0.0),
-        exchanges_reports: Callable[[NodeId], bool] = lambda _: True,
     ) -> None:
         """Create the runtime. Raises `ValueError` if the options are invalid.
 
@@ -169,7 +168,6 @@ class NodeRuntime:
             self._periods,
             cpu_times=cpu_times,
             has_room=lambda: self.budget.has_room,
-            exchanges_reports=exchanges_reports,
             send=lambda peer, report: transport.send(peer, Channel.CONTROL, [Envelope(PAIR_GROUP, report)]),
         )
         self._pacing = Pacing(self._services, self.followers, self.fitness.verdict_of)

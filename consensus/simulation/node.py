@@ -192,13 +192,7 @@ class SimulatedNode(SimulatedHost):
     def _start(self) -> None:
         """Open the data directory, call `_open_runtime`, and start the process."""
 
-    def _open_runtime(
-        self,
-        wal: Wal,
-        recovery: Recovery,
-        transport: Transport,
-        exchanges_reports: Callable[[NodeId], bool] = lambda _: True,
-    ) -> NodeRuntime:
+    def _open_runtime(self, wal: Wal, recovery: Recovery, transport: Transport) -> NodeRuntime:
         """Create a runtime whose replicas are checked. The node runs from then on."""
         context = self._context
         self._owner.recovered(self, recovery)
@@ -240,7 +234,6 @@ class SimulatedNode(SimulatedHost):
             random=self._raft_random,
             options=context.runtime_options,
             cpu_times=lambda: (self.cpu_running_ms, self.cpu_waiting_ms),
-            exchanges_reports=exchanges_reports,
         )
         writer.batch_scope = runtime.event_scope
         self._runtime, self.running = runtime, True

@@ -121,7 +121,7 @@ class Observers:
     on_alarm: Callable[[str], None]
     on_leading: Callable[[GroupId, int], None]
     """Called with (group, term) when this node starts to lead a group."""
-    on_tokens: Callable[[tuple[AccessToken, ...], bool], None] = lambda *_: None
+    on_tokens: Callable[[tuple[AccessToken, ...]], None] = lambda _: None
     on_replica_deleted: Callable[[], None] = lambda: None
     steps: StepObserver | None = None
     status: StatusSources | None = None

@@ -86,7 +86,7 @@ class Hosting:
         changed: Callable[[int], None],
         blocking: Callable[[Callable[[], None]], Awaitable[None]] = asyncio.to_thread,
         on_addresses_recorded: Callable[[], None] = lambda: None,
-        tokens: Callable[[tuple[AccessToken, ...], bool], None] = lambda *_: None,
+        tokens: Callable[[tuple[AccessToken, ...]], None] = lambda _: None,
     ) -> None:
         """Create the manager. No replica runs until `begin` is called.
 
@@ -96,7 +96,7 @@ class Hosting:
             changed: Called with the directory's version after a directory has taken effect.
             blocking: Runs disk I/O outside the event loop. `save` and `on_addresses_recorded` run through it.
             on_addresses_recorded: Called once group 0 has recorded the current address of every node.
-            tokens: Called with all access tokens, and a flag that tells whether group 0 resends them every few seconds.
+            tokens: Called with all access tokens, each time that group 0 sends them.
         """
         self._blocking = blocking
         self._on_addresses_recorded = on_addresses_recorded
@@ -115,7 +115,7 @@ class Hosting:
         """Set once group 0 has admitted this node to the cluster, now or before a restart."""
         self._begun = False
         self.current: pb.Directory | None = None
-        """The directory in force. Its facts and its flag `repeats` can change while its version stays the same."""
+        """The directory in force. Its facts can change while its version stays the same."""
         self._under_way: dict[GroupId, tuple[int, asyncio.Task[None]]] = {}
         """The one operation in progress per group, as (replica id, task). A negative id means a deletion."""
         self.removed = False
@@ -128,7 +128,7 @@ class Hosting:
     async def remember(self, directory: pb.Directory) -> None:
         """Apply the directory that was saved before the restart."""
         nodes, members, tokens = _parts(directory)
-        self._tokens(tokens, directory.repeats)
+        self._tokens(tokens)
         nodes = await self._told(directory, nodes, members)
         self._avoid(nodes)
         me = self._groups.nodes.get(self._groups.node)
@@ -183,7 +183,7 @@ class Hosting:
                     Reason.CONFLICT,
                     f"the cluster's node list does not contain node {self._groups.node} with this data directory",
                 )
-            self._tokens(tokens, directory.repeats)
+            self._tokens(tokens)
             if directory != self.current:
                 await self._keep(directory)
             nodes = await self._told(directory, nodes, members)

@@ -19,7 +19,6 @@ from pathlib import Path
 
 import grpc.aio
 
-from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.runtime import NodeRuntime
 from paramserver.consensus.runtime.interface import APPLY_THREAD, PRIORITY_APPLY_THREAD
 from paramserver.consensus.runtime.policies.disk_budget import volume_bytes_min
@@ -44,7 +43,7 @@ from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.config import REPLICATED, NodeConfig
 from paramserver.server.disk import Disk
 from paramserver.server.fault_injection.control import Injection
-from paramserver.server.features import VERDICTS, announcement
+from paramserver.server.features import announcement
 from paramserver.server.graceful_stop import hand_over, until_stopped
 from paramserver.server.idle_connections import IdleConnections
 from paramserver.server.known_answers import check_arithmetic, known_answers
@@ -181,7 +180,6 @@ class Node:
             options=options,
             fatal=end_process,
             cpu_times=self._loop_times.read_ms,
-            exchanges_reports=lambda node: self._transport.introductions.supports(node, VERDICTS),
         )
         mailbox.batch_scope = self._runtime.event_scope
         self._ticker = Ticker(
@@ -206,7 +204,9 @@ class Node:
             surroundings=Surroundings(tls_problem=sockets.explain),
             now_s=tokens.wall.now_s,
         )
-        self._fault_alarms = FaultAlarms(config.data_dir, self._runtime.fitness.formed_here, self._missing_bytes)
+        self._fault_alarms = FaultAlarms(
+            config.node, config.data_dir, lambda: self._runtime.fitness.verdict, self._missing_bytes
+        )
         self._usage = ResourceUsage(
             self._runtime, lambda: self._groups.addresses.keys() - {config.node}, lambda: self._transport.connected
         )
@@ -380,10 +380,10 @@ class Node:
         log.error("alarm: %s", line)
         self._incidents.add(line)
 
-    def _missing_bytes(self, node: NodeId) -> int:
-        """Return how far a node's volume is below its minimum size, or 0 if that is unknown."""
+    def _missing_bytes(self) -> int:
+        """Return how far this node's volume is below its minimum size, or 0 if that is unknown."""
         volume_bytes = self._runtime.budget.volume_bytes
-        if node != self._config.node or not volume_bytes:
+        if not volume_bytes:
             return 0
         state_bytes = sum(one.machine.size_bytes() for one in self._groups.hosted.values())
         return max(0, volume_bytes_min(state_bytes, self._config.segment_bytes) - volume_bytes)

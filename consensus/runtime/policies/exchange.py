@@ -3,7 +3,7 @@
 A *peer* is a node that shares a group with this one. Each peer gets a `FitnessReport` once per `report_ms`, and at once
 when something changes that the peer would act on. A peer's last verdict holds until it sends another or falls silent.
 
-Servers before 0.9.0 send no reports. This node judges such a peer with the same `Judge`, from its own observation.
+A peer that has never sent a report, for example because it has had no handshake yet, falls silent in the same time.
 """
 
 from __future__ import annotations
@@ -26,8 +26,6 @@ from paramserver.consensus.transport.fitness import FitnessReport, Observation, 
 
 DENIED_REPORTS = 0.8
 """A snapshot that was denied space counts as a full disk for this many intervals. One denial is not yet a fault."""
-LEADERS_ASSUMED = 2
-"""For an older peer, the number of leaders that are assumed to share its time (see `speed.backlog_ratio`)."""
 
 
 @dataclass(slots=True)
@@ -37,15 +35,12 @@ class _Peer:
     """The time since its last report."""
     told: tuple[object, ...] = ()
     """What the peer would act on in the last report that it was sent."""
-    judge: Judge | None = None
-    """The judge of a peer that sends no reports."""
 
 
 class Fitness:
     """The verdicts that one node knows. `groups` is the node's own mapping, so it always shows the current groups.
 
-    `has_room` returns whether the volume is large enough. `exchanges_reports` returns whether a peer sends and
-    understands reports.
+    `has_room` returns whether the volume is large enough.
     """
 
     def __init__(
@@ -57,14 +52,12 @@ class Fitness:
         *,
         cpu_times: CpuTimes,
         has_room: Callable[[], bool],
-        exchanges_reports: Callable[[NodeId], bool],
         send: Callable[[NodeId, FitnessReport], None],
     ) -> None:
         self._services = services
         self._groups = groups
         self._followers = followers
         self._periods = periods
-        self._exchanges_reports = exchanges_reports
         self._send = send
         self._has_room = has_room
         self._judge = Judge(periods, services.options.slowdown_max)
@@ -88,19 +81,12 @@ class Fitness:
         """Whether this node's disk has stalled while others work. Its replicas must then not even campaign."""
         return self._services.writer.outrun
 
-    def formed_here(self) -> dict[NodeId, Verdict]:
-        """Return the verdicts on this node and on its older peers."""
-        older = {node: peer.judge.decision.verdict for node, peer in self._peers.items() if peer.judge is not None}
-        return {self._services.node: self.verdict, **older}
-
     def verdict_of(self, node: NodeId) -> Verdict:
         if node == self._services.node:
             return self.verdict
         peer = self._peers.get(node)
         if peer is None:
             return Verdict()
-        if peer.judge is not None:
-            return peer.judge.decision.verdict
         if peer.silent_ms >= self._periods.stuck_ms:
             return Verdict(State.SILENT)
         return peer.report.verdict if peer.report is not None else Verdict()
@@ -109,7 +95,7 @@ class Fitness:
 
     def received(self, node: NodeId, report: FitnessReport) -> None:
         peer = self._peers.setdefault(node, _Peer())
-        peer.report, peer.silent_ms, peer.judge = report, 0, None
+        peer.report, peer.silent_ms = report, 0
 
     def connection(self, node: NodeId, *, closed: bool) -> None:
         """Send a new connection a report at once, because the peer may have restarted."""
@@ -136,11 +122,7 @@ class Fitness:
         # A leader that has lost track of this node reports no lag, which must not end a catch-up.
         self._measured &= self.verdict.keeps_up
         for node, peer in self._peers.items():
-            observation = self._followers.observation(node, now_ms)
-            if peer.judge is not None:
-                peer.judge.update(self._evidence_of_older(observation), elapsed_ms)
-            elif self._exchanges_reports(node):
-                self._report(node, peer, observation, due=interval_over)
+            self._report(node, peer, self._followers.observation(node, now_ms), due=interval_over)
 
     def _form_verdict(self, elapsed_ms: int, now_ms: int) -> None:
         evidence = allow_for_snapshots(self._own_evidence(), self._snapshot_work(now_ms))
@@ -154,11 +136,6 @@ class Fitness:
     def _follow_membership(self) -> None:
         nodes = {node for handle in self._groups.values() for node in handle.elsewhere.values() if node}
         self._peers = {node: self._peers.get(node) or _Peer() for node in sorted(nodes)}
-        for node, peer in self._peers.items():
-            if self._exchanges_reports(node):
-                peer.judge = None
-            elif peer.judge is None:
-                peer.report, peer.judge = None, Judge(self._periods, self._services.options.slowdown_max)
         self._measured = bool(self._groups) and (self._measured or all(map(self._is_measured, self._groups.values())))
 
     def _is_measured(self, handle: GroupHandle) -> bool:
@@ -167,7 +144,7 @@ class Fitness:
             return True  # The replica's own status reports that it cannot run.
         _, leader, _ = handle.leader()
         peer = self._peers.get(leader)
-        if peer is None or peer.judge is not None:
+        if peer is None:
             return leader != 0
         return peer.report is not None and peer.report.observation.complete
 
@@ -223,20 +200,6 @@ class Fitness:
             denied_space=now_ms < self._denied_until_ms,
             loading=self._loading,
             delayed_before_loading=self._delayed_before_loading,
-        )
-
-    def _evidence_of_older(self, observation: Observation) -> Evidence:
-        slowdown = speed.backlog_ratio(observation) / LEADERS_ASSUMED
-        if observation.stored_bytes_per_s > observation.admitted_bytes_per_s:
-            # The peer is catching up, so it is busy with more entries than the others have had.
-            slowdown *= observation.admitted_bytes_per_s / observation.stored_bytes_per_s
-        return Evidence(
-            measured=observation.complete,
-            lagging=self._is_lagging(observation),
-            far_behind=self._is_far_behind(observation),
-            stuck=observation.stuck,
-            limiting=observation.limiting,
-            speed=speed.Speed(slowdown, significant=observation.busy >= speed.SIGNIFICANT) if slowdown else None,
         )
 
     def _is_lagging(self, observation: Observation) -> bool:

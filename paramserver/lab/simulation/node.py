@@ -32,7 +32,6 @@ from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.config import DURABILITY, REPLICATED, NodeConfig
 from paramserver.server.disk import Disk
-from paramserver.server.features import VERDICTS
 from paramserver.server.rpc.freshness import Confirmation
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.start_errors import CannotStart
@@ -181,9 +180,7 @@ class ServerNode(SimulatedNode):
         self, _config: NodeConfig, disk: Disk, transport: HandshakingTransport
     ) -> tuple[NodeRuntime, WorkerThreads]:
         transport.watch = self._context.claims.sent
-        runtime = self._open_runtime(
-            disk.wal, disk.recovery, transport, lambda node: transport.introductions.supports(node, VERDICTS)
-        )
+        runtime = self._open_runtime(disk.wal, disk.recovery, transport)
         return runtime, self.threads
 
     def watch_replica(

@@ -223,7 +223,7 @@ class Server(Process):
             connected=lambda: self.transport.connected,
             times=lambda: (self.loop.time(), self._host.cpu_running_ms / 1000),
         )
-        self._fault_alarms = FaultAlarms(config.data_dir, runtime.fitness.formed_here)
+        self._fault_alarms = FaultAlarms(config.node, config.data_dir, lambda: runtime.fitness.verdict)
         self.parts: assembly.Assembly = assembly.Assembly(
             identity=ServerInfo(
                 node=config.node,

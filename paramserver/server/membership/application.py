@@ -137,8 +137,6 @@ class Application:
         return response
 
     async def _explain(self, address: str, refusal: Refusal) -> str:
-        if refusal.code == "UNIMPLEMENTED":
-            return "it runs an older version, which does not support --join-cluster"
         # With a field, the error means that another cluster has taken the address since it was described.
         if refusal.reason in (Reason.WRONG_CLUSTER, Reason.FORBIDDEN) and refusal.field not in ("cluster", "folders"):
             self._rejecting.add(address)

@@ -149,8 +149,6 @@ class Standing:
         entry = next((node for node in directory.nodes if node.node == identity.node), None)
         if entry is None or entry.node_uuid in (b"", identity.uuid):
             return ""
-        if not identity.activated and entry.address == self._config.address and entry.state != pb.NODE_REMOVED:
-            return ""  # A leader of 0.10.0 has given this server its predecessor's number, and healing may admit it.
         return (
             f"node {identity.node} now has data directory {entry.node_uuid.hex()}, as the server at {source} reports, "
             f"so this server gives up directory {identity.uuid.hex()} and rejoins as an empty one"
@@ -168,7 +166,7 @@ class Standing:
         return Founding()
 
     async def _ask_all(self, addresses: Iterable[str]) -> dict[str, pb.ConsultResponse]:
-        """Omit each server that does not respond, or runs a release before 0.10.0."""
+        """Omit each server that does not respond."""
 
         async def ask(address: str) -> pb.ConsultResponse | None:
             with contextlib.suppress(Refusal):

@@ -1,13 +1,10 @@
-"""Raises one alarm for each node that is unfit (C11 one-verdict).
-
-Only the node that has formed a verdict raises its alarm. That is the unfit node itself, unless it predates 0.9.0.
-"""
+"""Raises one alarm while this node is unfit (C11 one-verdict). Its peers raise none about it."""
 
 from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import NodeId
@@ -40,46 +37,44 @@ class _Raised:
 
 
 class FaultAlarms:
-    """`verdicts` returns the verdicts that this node has formed.
+    """`verdict` returns this node's verdict on itself.
 
-    `missing_bytes` returns the space that a node's volume lacks, or 0 if that is unknown.
+    `missing_bytes` returns the space that its volume lacks, or 0 if that is unknown.
     """
 
     def __init__(
-        self,
-        data_dir: str,
-        verdicts: Callable[[], Mapping[NodeId, Verdict]],
-        missing_bytes: Callable[[NodeId], int] = lambda _: 0,
+        self, node: NodeId, data_dir: str, verdict: Callable[[], Verdict], missing_bytes: Callable[[], int] = lambda: 0
     ) -> None:
+        self._node = node
         self._missing_bytes = missing_bytes
         self._data_dir = data_dir
-        self._verdicts = verdicts
-        self._raised: dict[NodeId, _Raised] = {}
+        self._verdict = verdict
+        self._raised: _Raised | None = None
 
     def lines(self) -> list[str]:
-        return [self._alarm(node, verdict) for node, verdict in self._unfit().items()]
+        verdict = self._verdict()
+        return [self._alarm(verdict)] if verdict.state is State.UNFIT else []
 
     def log_changes(self) -> list[str]:
-        """Log each alarm that began or ended since the last call, and return those that began."""
-        unfit, began = self._unfit(), []
-        for node in sorted(self._raised.keys() - unfit.keys()):
-            self._raised[node].lingers -= 1
-            if self._raised[node].lingers < 0:
-                log.warning("%s", self._raised.pop(node).ending)
-        for node, verdict in unfit.items():
-            if node not in self._raised:
-                self._raised[node] = _Raised(self._ending(node, verdict))
-                began.append(self._alarm(node, verdict))
+        """Log an alarm that began or ended since the last call, and return the one that began, if any."""
+        verdict, began = self._verdict(), []
+        if verdict.state is State.UNFIT:
+            if self._raised is None:
+                self._raised = _Raised(self._ending(verdict))
+                began.append(self._alarm(verdict))
                 log.error("%s", began[-1])
-            self._raised[node].lingers = STALL_LINGERS if verdict.cause is Cause.STALLED_DISK else 0
+            self._raised.lingers = STALL_LINGERS if verdict.cause is Cause.STALLED_DISK else 0
+        elif self._raised is not None:
+            self._raised.lingers -= 1
+            if self._raised.lingers < 0:
+                log.warning("%s", self._raised.ending)
+                self._raised = None
         return began
 
-    def _unfit(self) -> dict[NodeId, Verdict]:
-        return {node: verdict for node, verdict in self._verdicts().items() if verdict.state is State.UNFIT}
-
-    def _alarm(self, node: NodeId, verdict: Verdict) -> str:
+    def _alarm(self, verdict: Verdict) -> str:
+        node = self._node
         if verdict.cause is Cause.FULL_DISK:
-            missing_mb = math.ceil(self._missing_bytes(node) / 1e6)
+            missing_mb = math.ceil(self._missing_bytes() / 1e6)
             amount = f"at least {missing_mb:,} MB" if missing_mb else "space"
             return (
                 f"the disk of node {node} is full: other nodes take over its groups if they have space; "
@@ -92,9 +87,9 @@ class FaultAlarms:
             f"({verdict.slowdown:.0f} times slower); {REMEDIES[verdict.cause]}"
         )
 
-    def _ending(self, node: NodeId, verdict: Verdict) -> str:
+    def _ending(self, verdict: Verdict) -> str:
         if verdict.cause is Cause.FULL_DISK:
             return f"{self._data_dir} has free space again: writes resume"
         if verdict.cause is Cause.STALLED_DISK:
-            return f"the disk of node {node} is no longer stalled"
-        return f"the alarm that node {node} was left behind has ended"
+            return f"the disk of node {self._node} is no longer stalled"
+        return f"the alarm that node {self._node} was left behind has ended"

@@ -1,6 +1,6 @@
 """Merges the statuses of all nodes into the list of models on the monitoring page.
 
-A value is None if no node reported it, which happens with servers of an earlier release.
+A value is None if no node reported it.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict
 from typing import Any
 
-from paramserver.model.versions import whole_name
 from paramserver.server.observe.history import INTERVALS, WINDOW_S
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.table_usage import totals
@@ -32,9 +31,6 @@ def summaries(statuses: Sequence[pb.NodeStatus]) -> list[Summary]:
     tables = totals(state for status in statuses for state in status.groups)
     for one in models:
         one["tables"] = [asdict(table) for table in tables if table.model == one["model"]]
-    # Servers of an earlier release report no mode. If weights are published in several parts, these servers also list
-    # each part as a model. Hide those parts.
-    models = [one for one in models if one["mode"] or whole_name(one["name"]) == one["name"]]
     return sorted(_with_runs(models, uses), key=lambda one: (not one["active"], not one["rates"], -one["model"]))[
         :MODELS_MAX
     ]

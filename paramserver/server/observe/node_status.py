@@ -207,7 +207,7 @@ class NodeReport:
     kernels: str = "numpy"
     protocol: str = "raft"
     pace: PaceReport | None = None
-    """None for servers before 0.8.0."""
+    """None if the status has no such report."""
     suspended: tuple[int, ...] = ()
     machine: str = ""
     reads: tuple[ReadsReport, ...] = ()
@@ -221,7 +221,7 @@ class NodeReport:
 
     @property
     def verdict(self) -> Verdict | None:
-        """The node's verdict on itself, or None for servers before 0.9.0."""
+        """The node's verdict on itself, or None if its status has none."""
         if self.pace is None or self.pace.verdict is None:
             return None
         return self.pace.verdict.parsed()
@@ -283,10 +283,6 @@ def read_node(message: paramserver_pb2.NodeStatus) -> NodeReport:
         counters=dict(message.counters),
         gauges=dict(message.gauges),
         reads=tuple(map(from_message, message.reads)),
-        # Older servers do not report these three fields.
-        kernels=message.kernels or "numpy",
-        state=message.state or "serving",
-        protocol=message.protocol or "raft",
     )
 
 

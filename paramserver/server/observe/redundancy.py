@@ -20,9 +20,9 @@ from paramserver.server.observe.node_status import (
 )
 
 LAG_S_MAX = 15
-"""The limit on the lag of a server that reports no verdict, because it is older than 0.9.0."""
+"""The limit on a voter's lag as its leader measures it."""
 LAG_ENTRIES_MAX = 1000
-"""The corresponding limit if the leader reports no seconds, because it is older than 0.8.0 or gets no responses."""
+"""The corresponding limit if the leader reports no seconds, because it gets no responses."""
 NOT_KEEPING_UP = {
     State.UNKNOWN: "has not been measured yet",
     State.CATCHING_UP: "is far behind",
@@ -156,7 +156,7 @@ def _why_not_ready(leader: NodeReport, state: GroupReport, voter: MemberReport, 
         return f"node {voter.node} is far behind" if needs_snapshot or missing > LAG_ENTRIES_MAX else ""
     if node.verdict is not None and node.verdict.state in NOT_KEEPING_UP:
         return f"node {voter.node} {NOT_KEEPING_UP[node.verdict.state]}"
-    # The verdict does not cover an older server, or what an older leader has seen.
+    # The leader may have seen a lag that the node's verdict does not show yet.
     entries = 0 if peer.lag_seconds else missing
     behind = peer.left_behind or peer.lag_seconds > LAG_S_MAX or entries > LAG_ENTRIES_MAX
     return f"node {voter.node} is far behind" if behind else ""

@@ -13,6 +13,7 @@ This module runs on the event loop.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import struct
 import time
 from collections.abc import Callable, Collection, Iterator
@@ -45,10 +46,8 @@ class ClusterClock:
         self._local = local
         self._monotonic = monotonic
         self._peers: Callable[[], Collection[str]] = tuple
-        self._offsets: dict[str, float | None] = {}
-        """For each address, that node's clock minus this node's monotonic clock. The value is None if the node runs an
-        older release that does not report its clock.
-        """
+        self._offsets: dict[str, float] = {}
+        """For each address, that node's clock minus this node's monotonic clock."""
 
     def now_s(self) -> float:
         """Return the cluster time as Unix time.
@@ -87,7 +86,7 @@ class ClusterClock:
 
     def _readings(self) -> list[float]:
         now_s = self._monotonic()
-        return [now_s + offset for address in self._peers() if (offset := self._offsets.get(address)) is not None]
+        return [now_s + self._offsets[address] for address in self._peers() if address in self._offsets]
 
     async def _poll(self, open_channel: Callable[[str], grpc.aio.Channel]) -> None:
         channels: dict[str, grpc.aio.Channel] = {}
@@ -106,10 +105,6 @@ class ClusterClock:
 
     async def _read(self, address: str, channel: grpc.aio.Channel) -> None:
         call: Any = channel.unary_unary(READ_CLOCK)
-        try:
+        with contextlib.suppress(grpc.aio.AioRpcError):
             (reading_s,) = READING.unpack(await call(b"", timeout=TIMEOUT_S))
-        except grpc.aio.AioRpcError as error:
-            if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-                self._offsets[address] = None
-        else:
             self._offsets[address] = reading_s - self._monotonic()

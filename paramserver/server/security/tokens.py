@@ -16,6 +16,7 @@ import contextlib
 import hashlib
 import hmac
 import logging
+import math
 import time
 from asyncio import Timeout, get_running_loop
 from collections import defaultdict
@@ -143,20 +144,15 @@ class Tokens:
         self.wall = wall or ClusterClock()
         self._clock = clock
         self._trust_s = trust_s
-        self._heard_s = clock()
-        self._repeats = False
+        self._heard_s = math.inf
+        """The time of the last update. Before the first one, there is no copy that could become invalid."""
         self._known: Mapping[str, AccessToken] = {}
         self._guesses = FailedAttempts(clock)
         self._running: defaultdict[str, set[Timeout]] = defaultdict(set)
         """The timeouts that cancel the running calls, keyed by token id."""
 
-    def told(self, tokens: Iterable[AccessToken], repeats: bool = True) -> None:
-        """Replace all known tokens, and cancel the calls whose token is no longer among them.
-
-        `repeats` is whether the leader resends the tokens every few seconds. A leader of an older release does not
-        resend them, so its tokens stay valid beyond `trust_s`.
-        """
-        self._repeats = repeats
+    def told(self, tokens: Iterable[AccessToken]) -> None:
+        """Replace all known tokens, and cancel the calls whose token is no longer among them."""
         self._known = {one.token: one for one in tokens}
         self._heard_s = self._clock()
         for token, calls in self._running.items():
@@ -170,7 +166,7 @@ class Tokens:
         left_s = []
         if token in self._known and (ends_s := self._known[token].ends_s):
             left_s.append(ends_s - self.wall.now_s())
-        if token and self._trust_s and self._repeats:
+        if token and self._trust_s:
             left_s.append(self._heard_s + self._trust_s - self._clock())
         return get_running_loop().time() + max(0.0, min(left_s)) if left_s else None
 
@@ -196,7 +192,7 @@ class Tokens:
     def check_word(self) -> None:
         """Raise `Refusal` if the tokens have not been updated for `trust_s`. The caller can retry on another node."""
         silent_s = self._clock() - self._heard_s
-        if self._trust_s and self._repeats and silent_s >= self._trust_s:
+        if self._trust_s and silent_s >= self._trust_s:
             raise Refusal(
                 Reason.NOT_READY,
                 f"this server has not heard from group 0 for {silent_s:.0f} s, and cannot check the token",

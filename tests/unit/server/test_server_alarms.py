@@ -14,7 +14,7 @@ from paramserver.server.observe.fault_alarms import STALL_LINGERS, FaultAlarms
 def test_an_alarm_is_logged_once_when_it_begins_and_once_when_it_ends(caplog):
     """A node that is stuck or sets the pace raises no alarm. A changing cause or slowdown is not logged again."""
     verdicts = {}
-    alarms = FaultAlarms("data", lambda: verdicts)
+    alarms = FaultAlarms(3, "data", lambda: verdicts[3])
 
     def logged(*each):
         caplog.clear()
@@ -33,7 +33,7 @@ def test_an_alarm_is_logged_once_when_it_begins_and_once_when_it_ends(caplog):
 def test_a_disk_that_first_looks_stalled_and_is_then_found_too_slow_raises_one_alarm():
     stalled, too_slow = Verdict(State.UNFIT, Cause.STALLED_DISK), Verdict(State.UNFIT, Cause.SLOW_DISK, 11)
     verdicts = {}
-    alarms, began = FaultAlarms("data", lambda: verdicts), []
+    alarms, began = FaultAlarms(3, "data", lambda: verdicts[3]), []
     for verdicts[3] in stalled, *[Verdict(State.SLOWER)] * 10, too_slow:
         began += alarms.log_changes()
     assert len(began) == 1
@@ -41,7 +41,7 @@ def test_a_disk_that_first_looks_stalled_and_is_then_found_too_slow_raises_one_a
 
 def test_the_end_of_a_stall_shows_in_the_status_at_once_and_in_the_log_later(caplog):
     verdicts = {3: Verdict(State.UNFIT, Cause.STALLED_DISK)}
-    alarms = FaultAlarms("data", lambda: verdicts)
+    alarms = FaultAlarms(3, "data", lambda: verdicts[3])
     alarms.log_changes()
     verdicts[3] = Verdict(State.FIT)
     assert alarms.lines() == []
@@ -53,7 +53,7 @@ def test_the_end_of_a_stall_shows_in_the_status_at_once_and_in_the_log_later(cap
 
 @pytest.mark.parametrize("cause", Cause)
 def test_every_cause_has_an_alarm_that_names_the_node(cause):
-    (line,) = FaultAlarms("data", lambda: {3: Verdict(State.UNFIT, cause, 5)}).lines()
+    (line,) = FaultAlarms(3, "data", lambda: Verdict(State.UNFIT, cause, 5)).lines()
     assert "node 3" in line
     assert ("unknown" in line) == (cause is Cause.UNKNOWN)
 
@@ -76,5 +76,5 @@ def test_a_memory_limit_that_allows_training_but_not_a_recovery_raises_an_alarm(
     ("missing", "advice"), [(0, "free space in data"), (1_200_000_001, "free at least 1,201 MB in")]
 )
 def test_the_alarm_of_a_full_disk_states_the_missing_space_if_it_is_known(missing, advice):
-    (line,) = FaultAlarms("data", lambda: {3: Verdict(State.UNFIT, Cause.FULL_DISK)}, lambda _: missing).lines()
+    (line,) = FaultAlarms(3, "data", lambda: Verdict(State.UNFIT, Cause.FULL_DISK), lambda: missing).lines()
     assert advice in line

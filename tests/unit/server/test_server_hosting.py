@@ -95,8 +95,8 @@ class Harness:
         return object(), object()
 
 
-def directory_of(version, records, *, repeats=False) -> pb.Directory:
-    return pb.Directory(version=version, nodes=map(protos.from_node, records), repeats=repeats)
+def directory_of(version, records) -> pb.Directory:
+    return pb.Directory(version=version, nodes=map(protos.from_node, records))
 
 
 async def run_pending_tasks() -> None:
@@ -236,21 +236,6 @@ def test_node_directory_update_is_applied_despite_a_full_disk(caplog: pytest.Log
     asyncio.run(scenario())
     assert "no space for data/directory" in caplog.text
     assert "Traceback" not in caplog.text
-
-
-def test_node_persists_that_the_leader_sends_periodic_updates() -> None:
-    """The `repeats` flag is saved once, when it changes. Otherwise, a node that restarts during a partition would
-    trust its tokens forever.
-    """
-    saved: list[pb.Directory] = []
-
-    async def scenario() -> None:
-        harness = Harness(save=saved.append)
-        for repeats in (False, True, True):
-            await harness.hosting.adopt(directory_of(2, nodes((4, NodeState.ACTIVE)), repeats=repeats))
-
-    asyncio.run(scenario())
-    assert [record.repeats for record in saved] == [False, True]
 
 
 def test_a_full_disk_makes_the_leader_repeat_a_node_list_that_removes_a_peer(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -63,9 +63,6 @@ def test_tokens_are_trusted_for_a_limited_time_during_a_partition() -> None:
         with pytest.raises(Refusal, match="has not heard from group 0 for 60 s") as caught:
             checker.holder(GOOD, "a")
         assert caught.value.retryable, "another server may be up to date"
-        checker.told([KNOWN], repeats=False)
-        now_s[0] += 1e6
-        assert checker.holder(GOOD, "a").token == KNOWN.token, "an older leader sends no periodic updates"
 
     asyncio.run(scenario())
 

@@ -24,7 +24,6 @@ from paramserver.lab.simulation.server import Applicant, Environment, Process, S
 from paramserver.lab.simulation.transport import HandshakingTransport
 from paramserver.server.config import REPLICATED, NodeConfig
 from paramserver.server.disk import Disk
-from paramserver.server.features import VERDICTS
 from paramserver.server.membership import lobby
 from paramserver.server.membership.set_aside import Excluded
 from paramserver.server.start_errors import CannotStart
@@ -141,7 +140,6 @@ class Machine(SimulatedHost):
             random=lambda group: self._stream(f"raft {group}"),
             options=self._world.runtime_options,
             cpu_times=lambda: (self.cpu_running_ms, self.cpu_waiting_ms),
-            exchanges_reports=lambda node: transport.introductions.supports(node, VERDICTS),
         )
         writer.batch_scope = runtime.event_scope
         return runtime, threads

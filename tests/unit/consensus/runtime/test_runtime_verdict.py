@@ -298,21 +298,15 @@ def test_leadership_stays_if_every_disk_is_full():
     assert cluster.leader().handle.leader() == before
 
 
-def test_an_older_peer_gets_no_reports_and_is_judged_by_its_leader():
+def test_a_peer_that_has_never_reported_falls_silent_and_holds_nothing_up():
     cluster = Cluster(options=RuntimeOptions(burst_bytes=8000, prefer_after_ms=0))
-    leader, older = cluster.leader(), cluster.followers()[0]
-    number, reports = older.runtime.node, []
-    older.runtime.fitness.update = lambda *_: None
-    for node in cluster.nodes.values():
-        node.runtime.fitness._exchanges_reports = lambda peer: peer != number
-    older.runtime.fitness.received = lambda *report: reports.append(report)
-    cluster.run(1500)
-    assert leader.runtime.fitness.formed_here()[number].state is State.FIT
-    older.writer.held = True
+    for other in 1, 2:
+        cluster.network.cut(3, other)
+    leader = cluster.leader()
+    cluster.until(lambda: leader.runtime.fitness.verdict_of(3).state is State.SILENT)
+    assert leader.runtime.fitness.verdict.state is State.FIT
     outcomes = [cluster.propose(bytes(4000), leader) for _ in range(6)]
-    cluster.until(lambda: leader.runtime.fitness.verdict_of(number).state is State.STUCK)
-    assert all(outcomes)
-    assert not reports
+    cluster.until(lambda: all(outcomes))
 
 
 def test_a_node_whose_every_tick_is_late_still_finds_its_cpu_quota():

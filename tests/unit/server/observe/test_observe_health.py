@@ -85,9 +85,8 @@ def test_a_joint_configuration_needs_redundancy_among_its_old_voters_too():
 
 
 @pytest.mark.parametrize(("commit", "level"), [(500, "OK"), (5000, "WARNING")])
-def test_older_servers_are_judged_by_entries(commit, level):
-    """Servers of 0.7.0 report no pace, and report a busy disk as stalled."""
-    nodes = [replace(with_replicas(node, storage_stalled=True), pace=None) for node in healthy_nodes()]
+def test_a_voter_whose_lag_in_seconds_is_unknown_is_judged_by_entries(commit, level):
+    nodes = healthy_nodes()
     nodes[:2] = [with_replicas(node, commit_index=commit, flushed_index=commit) for node in nodes[:2]]
     assert judge(nodes).level == level
 

@@ -113,11 +113,3 @@ def test_commit_latency_is_aggregated_over_all_leaders() -> None:
     assert commits[-2] == pytest.approx({"mean_s": 0.03, "longest_s": 0.06})
     assert commits.count(None) == INTERVALS - 1
     assert not any(picture._commits([nodes[0].run(WINDOW_S, lambda _: 0).status()]))
-
-
-def test_servers_of_an_earlier_release_leave_values_unknown() -> None:
-    old = pb.NodeStatus()
-    old.progress.add(model=1, name="mine", steps=3)
-    old.progress.add(model=2, name="policy@part0")
-    (model,) = summaries([old])
-    assert [model[key] for key in ("steps", "mode", "workers", "idle_s")] == [3, None, None, None]
