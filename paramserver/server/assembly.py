@@ -26,7 +26,7 @@ from paramserver.server.catalogue.placement.moved import Told
 from paramserver.server.catalogue.placement.registrar import Witness
 from paramserver.server.catalogue.placement.replica_moves import TARGET_PATIENCE_S
 from paramserver.server.catalogue.state import AccessToken, NodeRecord, TokenRole
-from paramserver.server.features import COMPARED_CRCS, OWNERS, RELAYS, TABLE_UNDO
+from paramserver.server.features import COMPARED_CRCS, OWNERS, RELAYS
 from paramserver.server.hosting import HostedDirectory, Hosting, Peers
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import Load
@@ -343,7 +343,6 @@ class Assembly:
         machine = ShardMachine(
             group,
             self._storage.scratch,
-            all_read_undo=lambda: not self._network.nodes_without(TABLE_UNDO),
             all_compare_crcs=lambda: not self._network.nodes_without(COMPARED_CRCS),
         )
         leader = self.shards[group] = ShardLeader(

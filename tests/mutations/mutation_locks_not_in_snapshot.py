@@ -8,7 +8,7 @@ from paramserver.server.catalogue.locks.records import Locks
 NAME = "locks_not_in_snapshot"
 HAZARD = "33: a snapshot omits the holders of locks (L1)"
 CAUGHT_BY = [
-    "tests/unit/server/catalogue/test_catalogue_locks.py::test_format_6_is_written_only_with_locks_and_stays_readable",
+    "tests/unit/server/catalogue/test_catalogue_locks.py::test_format_6_stays_readable",
 ]
 
 

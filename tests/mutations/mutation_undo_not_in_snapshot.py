@@ -7,10 +7,15 @@ from paramserver.server.shard.machine.tables.store import snapshots
 NAME = "undo_not_in_snapshot"
 HAZARD = "9: after a restart, a table with half a step cannot be saved (T11)"
 CAUGHT_BY = [
-    "tests/unit/server/shard/machine/rows/test_rows_undo.py::test_a_snapshot_has_undo_records_only_if_every_node_can_read_them",
+    "tests/unit/server/shard/machine/rows/test_rows_undo.py::test_a_snapshot_has_undo_records",
 ]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     dump = snapshots.dump
-    monkeypatch.setattr(snapshots, "dump", lambda view, with_undo=False: dump(view))
+
+    def without_undo(view):
+        view.undo = None
+        return dump(view)
+
+    monkeypatch.setattr(snapshots, "dump", without_undo)

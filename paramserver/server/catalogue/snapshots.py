@@ -33,11 +33,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import messages
 from paramserver.wire.protos import spec_from_proto
 
-FORMAT = 4
-WITH_TOKENS = 5
-"""A snapshot uses a newer format only if its contents require it, so that older servers can read it where possible."""
-WITH_LOCKS = 6
-WITH_STRIPES = 7
+FORMAT = 7
 READABLE = (1, 2, 3, 4, 5, 6, 7)
 """The formats that this release can read. Each format added something:
 
@@ -80,11 +76,8 @@ def write(
     """Yield the snapshot in chunks, each of which exceeds `CHUNK_BYTES` by at most one record."""
 
     def records() -> Iterator[pb.CatalogueRecord]:
-        described = tuple(models)
-        needs = {WITH_TOKENS: placement.tokens, WITH_LOCKS: locks.last_token}
-        needs[WITH_STRIPES] = any(model.striped for model in described)
         header = pb.CatalogueHeader(
-            format=max((number for number, needed in needs.items() if needed), default=FORMAT),
+            format=FORMAT,
             next_model=next_model,
             next_session=next_session,
             next_move=placement.next_move,
@@ -109,7 +102,7 @@ def write(
             yield pb.CatalogueRecord(token=protos.from_token(token))
         for session in sessions:
             yield pb.CatalogueRecord(session=_from_session(session))
-        for model in described:
+        for model in models:
             yield pb.CatalogueRecord(model=_from_model(model))
         for gone in leaving:
             yield pb.CatalogueRecord(leaving=messages.build(pb.LeavingRecord, gone))

@@ -26,7 +26,6 @@ from paramserver.server.features import (
     OMITTED,
     REVISED_TABLES,
     STRIPES,
-    TABLE_UNDO,
     needed,
 )
 from paramserver.server.shard.machine.tables.shard import TableShard
@@ -113,7 +112,6 @@ class NodeFeatures:
         names |= {FULL_TABLES for shard in shards if shard.info.create.checks_room}
         names |= {NAMED_TABLES for shard in shards if shard.info.create.edits}
         names |= {FENCED_EDITS for shard in shards if isinstance(shard, TableShard) and shard.edits.fences}
-        names |= {TABLE_UNDO for shard in shards if isinstance(shard, TableShard) and shard.undo_in_snapshot}
         parts = {shard.info.create.parts for shard in shards}
         parts |= {len(model.shards) for model in catalogue.models.values() if model.spec.tables}
         if parts - {0, len(catalogue.groups) - 1}:

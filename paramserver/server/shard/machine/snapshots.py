@@ -14,16 +14,17 @@ All numbers are little-endian, and each protobuf message follows its u32 length.
             the optimizer's arrays, and the pinned version
     the magic bytes again
 
-Formats 1 and 2 can still be read, but are no longer written. They lack `ShardsDeleted`, and store the `CreateShard`
-without wrapping it in a `ShardCommand`. Format 1 also lacks `ShardSteps`.
-
-Older servers cannot read the newer formats, so each of these is written only if the state needs it:
+Formats 1 and 2 lack `ShardsDeleted`, and store the `CreateShard` without wrapping it in a `ShardCommand`. Format 1 also
+lacks `ShardSteps`. The later formats extend format 3:
 
 - Format 4 supports parameter groups and the values of ranks. After each shard's blocks it adds a u32 count and that
   many `Gathered` messages, then the same for `RankRecord`. A block's header includes the high bits of its scalar count.
 - Format 6 extends format 4 with tables. A shard's rows precede its blocks (`server/shard/machine/tables/shard.py`).
 - Format 7 extends format 6 with striped shards. A block of such a shard can have a staged sum, which is logged but not
   yet applied. Each block is followed by a u32 length and that sum's command. The length is 0 if there is no staged sum.
+- Formats 8 and 9 have the layout of format 7.
+
+All formats can be read. Format 10 is written, or format 11 if the state needs it.
 """
 
 from __future__ import annotations
@@ -67,13 +68,9 @@ tensor, so a pinned version has its own u32 count of scalars. It is also written
 do not fit into its tables, which older servers would apply.
 """
 MAGIC_10 = b"PSSHARD\x0a"
-"""Format 10 adds the record that undoes each table's last step. It is written only if every node can read it."""
+"""Format 10 adds the record that undoes each table's last step."""
 MAGIC_9 = b"PSSHARD\x09"
-"""Format 9 has the same layout as format 8. It is written once rows were edited, which older servers would forget."""
 MAGIC_8 = b"PSSHARD\x08"
-"""Format 8 has the same layout as format 7. It is written if a table follows the revised rules for FTRL, `admit_after`
-or expiry. Older servers must reject such a snapshot, because they would update the table differently.
-"""
 MAGIC_7 = b"PSSHARD\x07"
 MAGIC_6 = b"PSSHARD\x06"
 MAGIC_4 = b"PSSHARD\x04"
@@ -98,11 +95,7 @@ Chunk: TypeAlias = bytes | memoryview
 
 
 def dump(
-    shards: Sequence[Shard],
-    snapshot_cost: CopyOnWriteCost,
-    deleted: Deleted = NOTHING_DELETED,
-    *,
-    with_undo: bool = False,
+    shards: Sequence[Shard], snapshot_cost: CopyOnWriteCost, deleted: Deleted = NOTHING_DELETED
 ) -> Iterator[Chunk]:
     """Capture the current state and return it as chunks, which any thread may consume later.
 
@@ -117,14 +110,8 @@ def dump(
         for one in shards
     ]
     values = [shard.values for shard in shards]
-    rests = [shard.capture_rest(with_undo=with_undo) for shard in shards]
-    magic = MAGIC_4 if any(shard.extended for shard in shards) else MAGIC
-    magic = MAGIC_6 if any(shard.info.create.parts for shard in shards) else magic
-    magic = MAGIC_7 if any(shard.info.create.stride for shard in shards) else magic
-    magic = MAGIC_8 if any(shard.info.create.revised for shard in shards) else magic
-    magic = MAGIC_9 if any(shard.info.create.edits for shard in shards) else magic
-    magic = MAGIC_10 if with_undo and any(shard.info.create.parts for shard in shards) else magic
-    magic = MAGIC_11 if any(shard.info.create.omits or shard.info.create.checks_room for shard in shards) else magic
+    rests = [shard.capture_rest() for shard in shards]
+    magic = MAGIC_11 if any(shard.info.create.omits or shard.info.create.checks_room for shard in shards) else MAGIC_10
 
     def chunks() -> Iterator[Chunk]:
         gone = pb.ShardsDeleted(settled=deleted.settled, models=sorted(deleted.models)).SerializeToString()
@@ -146,8 +133,7 @@ def dump(
                     yield from () if staged is None else (staged.payload,)
                 borrowed.give_back()
                 del seen, own, kept, staged
-            if magic >= MAGIC_4:
-                yield from _dump_values(of_ranks)
+            yield from _dump_values(of_ranks)
         yield magic
 
     return chunks()

@@ -9,7 +9,7 @@ from paramserver.server.catalogue.placement import joining, moved
 from paramserver.server.catalogue.placement.facts import Absence, Absences, ClusterFacts, Founding, NodeFacts
 from paramserver.server.catalogue.placement.records import Reshape
 from paramserver.server.catalogue.state import NodeRecord, NodeState
-from tests.unit.server.catalogue.logs import after, snapshot_of
+from tests.unit.server.catalogue.logs import after, in_current_format, snapshot_of
 from tests.unit.server.catalogue.shape import FakeCluster
 
 STORED = Path(__file__).parents[3] / "compat" / "catalogue-facts.snapshot"
@@ -19,7 +19,7 @@ ABSENCES = Absences((Absence(1, 7000, 800),))
 
 
 def test_a_snapshot_keeps_the_facts():
-    assert snapshot_of(after(RegisterNode(FIRST), FACTS, ABSENCES)) == STORED.read_bytes()
+    assert snapshot_of(after(RegisterNode(FIRST), FACTS, ABSENCES)) == in_current_format(STORED)
     machine = CatalogueMachine((1,))
     machine.restore(iter([memoryview(STORED.read_bytes())]))
     assert (machine.placement.facts, machine.placement.absences) == (FACTS, ABSENCES)

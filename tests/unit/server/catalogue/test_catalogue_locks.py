@@ -16,13 +16,13 @@ from paramserver.admin.backup_checks import lock_token_floor
 from paramserver.admin.backup_folder import BackupError, Manifest
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.runtime.interface import Refused
-from paramserver.server.catalogue import snapshots
 from paramserver.server.catalogue.locks import barriers, records
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.rpc.locks import LocksService
 from paramserver.server.security.clock import ClusterClock
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.unit.server.catalogue.leader_helpers import World, rejection_of, run
+from tests.unit.server.catalogue.logs import in_current_format
 
 STORED = Path(__file__).parents[3] / "compat" / "catalogue-6.snapshot"
 SECRET = b"s" * 32
@@ -287,17 +287,9 @@ async def stored_state(locks: LockClient) -> bytes:
 
 
 @with_lock_client
-async def test_format_6_is_written_only_with_locks_and_stays_readable(locks: LockClient) -> None:
-    """Using locks raises the snapshot format from 4 to 6. The snapshot matches the stored fixture, which restores
-    the same claims.
-    """
-
-    def format_now() -> int:
-        return next(snapshots._records(locks.world.machine.snapshot())).header.format
-
-    assert format_now() == 4
-    assert await stored_state(locks) == STORED.read_bytes()
-    assert format_now() == 6
+async def test_format_6_stays_readable(locks: LockClient) -> None:
+    """The snapshot matches the stored fixture, which restores the same claims."""
+    assert await stored_state(locks) == in_current_format(STORED)
     machine = CatalogueMachine((1, 2, 3))
     machine.restore(iter([memoryview(STORED.read_bytes())]))
     assert machine.locks == locks.world.machine.locks

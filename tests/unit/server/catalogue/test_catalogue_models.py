@@ -12,7 +12,6 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.model.replacement import Replacement
 from paramserver.model.spec import TensorSpec
 from paramserver.numerics.optimizers import sgd
-from paramserver.server.catalogue import snapshots
 from paramserver.server.catalogue.commands import (
     CommandEnvelope,
     CreateModel,
@@ -405,7 +404,6 @@ def test_snapshot_includes_loads_and_pending_deletions() -> None:
         restored.restore(iter([memoryview(bytes(chunk)) for chunk in world.machine.snapshot()]))
         assert restored.models == world.machine.models
         assert restored.leaving == world.machine.leaving
-        assert snapshots.FORMAT == 4
         for task in (other, deleting):
             task.cancel()
 

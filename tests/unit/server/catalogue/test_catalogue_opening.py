@@ -14,7 +14,7 @@ from paramserver.server.catalogue.state import NodeRecord
 from paramserver.server.features import CLOSED_CLUSTERS, STARTS_OPEN
 from tests.unit import skipping
 from tests.unit.server.catalogue.leader_helpers import World
-from tests.unit.server.catalogue.logs import after, snapshot_of
+from tests.unit.server.catalogue.logs import after, in_current_format, snapshot_of
 
 STORED = Path(__file__).parents[3] / "compat" / "catalogue-closed.snapshot"
 FIRST, SECOND = (NodeRecord(node, f"h:{node}", bytes([node]) * 16) for node in (1, 2))
@@ -27,7 +27,7 @@ def test_only_the_first_registration_closes_a_cluster():
 
 
 def test_a_snapshot_keeps_a_cluster_closed():
-    assert snapshot_of(after(RegisterNode(FIRST, closes=True))) == STORED.read_bytes()
+    assert snapshot_of(after(RegisterNode(FIRST, closes=True))) == in_current_format(STORED)
     machine = CatalogueMachine((1,))
     machine.restore(iter([memoryview(STORED.read_bytes())]))
     assert machine.closed

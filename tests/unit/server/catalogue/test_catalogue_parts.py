@@ -13,6 +13,7 @@ from paramserver.common.errors import Reason
 from paramserver.server.catalogue.commands import RollBack
 from paramserver.server.catalogue.machine import CatalogueMachine
 from tests.unit.server.catalogue.leader_helpers import SECRET, World, rejection_of, run
+from tests.unit.server.catalogue.logs import in_current_format
 from tests.unit.server.catalogue.publishing_helpers import Publishing
 
 STORED = Path(__file__).parents[3] / "compat" / "catalogue-parts.snapshot"
@@ -126,7 +127,7 @@ def test_stored_snapshot_with_parts_round_trips() -> None:
         record = copy.named(name)
         assert record is not None
         assert (record.rollbacks, [published.version for published in record.published]) == (1, [1])
-    assert b"".join(map(bytes, copy.snapshot())) == STORED.read_bytes()
+    assert b"".join(map(bytes, copy.snapshot())) == in_current_format(STORED)
 
 
 async def discard(part: Publishing) -> None:

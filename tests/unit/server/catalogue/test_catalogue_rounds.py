@@ -12,6 +12,7 @@ from paramserver.server.catalogue.rounds.readiness import RoundReadiness
 from paramserver.server.catalogue.rounds.rosters import set_roster
 from paramserver.server.catalogue.state import Lease, Member, RoundRecord
 from paramserver.wire.protos import RankView
+from tests.unit.server.catalogue.logs import in_current_format
 from tests.unit.server.catalogue.rounds_helpers import MODEL, after, member, roster
 
 STORED = Path(__file__).parents[3] / "compat" / "catalogue-rounds.snapshot"
@@ -183,4 +184,4 @@ def test_stored_snapshot_with_rounds_round_trips() -> None:
     (model,) = copy.models.values()
     both = tuple(Member(rank, 1, 10 + rank, 400) for rank in range(3))
     assert model.rounds == (RoundRecord(0, 2, both), RoundRecord(0, 4, both[:2], late=(2,), before=((0, 1),)))
-    assert b"".join(map(bytes, copy.snapshot())) == STORED.read_bytes()
+    assert b"".join(map(bytes, copy.snapshot())) == in_current_format(STORED)

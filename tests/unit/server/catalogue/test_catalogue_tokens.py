@@ -63,13 +63,11 @@ def test_token_commands_round_trip() -> None:
         assert commands.decode(commands.encode(commands.CommandEnvelope(command))).command == command
 
 
-def test_snapshot_uses_format_5_only_with_tokens() -> None:
-    """Tokens are restored from a new snapshot and from the stored fixture. A snapshot without tokens keeps format 4."""
+def test_a_snapshot_keeps_the_tokens() -> None:
+    """Tokens are restored from a new snapshot and from the stored fixture."""
     raw = snapshot_bytes(with_both())
     assert snapshots.read([raw]).placement == with_both()
     assert snapshots.read([STORED.read_bytes()]).placement == with_both()
     machine = CatalogueMachine((1,))
     machine.restore(iter([memoryview(raw)]))
     assert b"".join(map(bytes, machine.snapshot())) == raw
-    header = next(snapshots._records([snapshot_bytes(Placement())])).header
-    assert (header.format, next(snapshots._records([raw])).header.format) == (4, 5)

@@ -96,7 +96,4 @@ if __name__ == "__main__":
     (COMPAT / "shard-6.commands").write_bytes(
         b"".join(len(payload).to_bytes(4, "little") + payload for payload in payloads)
     )
-    (COMPAT / "shard-6.snapshot").write_bytes(b"".join(map(bytes, stored_node.machine.snapshot())))
-    (COMPAT / "shard-8.snapshot").write_bytes(b"".join(map(bytes, revised().machine.snapshot())))
-    stored_node.machine._all_read_undo = lambda: True
     (COMPAT / "shard-10.snapshot").write_bytes(b"".join(map(bytes, stored_node.machine.snapshot())))

@@ -202,10 +202,12 @@ def test_snapshot_preserves_the_hold_and_the_rates() -> None:
     assert restored.shards[MODEL].info.steps == machine.shards[MODEL].info.steps == expected
 
 
-def test_snapshot_formats_1_and_2_are_readable() -> None:
-    """A current snapshot is converted to each older format. Both restore the same shard metadata."""
+def test_snapshot_formats_1_to_3_are_readable() -> None:
+    """A current snapshot is converted to each older format. All restore the same shard metadata."""
     machine = machine_with(opening_commands(SPEC))
     raw = b"".join(bytes(chunk) for chunk in snapshots.dump(tuple(machine.shards.values()), CopyOnWriteCost()))
+    # Format 3 lacks the two counts of the ranks' values.
+    raw = raw[:-16].replace(snapshots.MAGIC_10, snapshots.MAGIC) + snapshots.MAGIC
     at = len(snapshots.MAGIC) + 4
     # Format 2 has no list of deleted models, and does not wrap the create message in a command.
     assert raw[at : at + 4] == bytes(4)
@@ -217,7 +219,7 @@ def test_snapshot_formats_1_and_2_are_readable() -> None:
     behind = 4 + int.from_bytes(rest[:4], "little")
     assert rest[behind : behind + 4] == bytes(4)
     first = second[: -len(rest)] + rest[:behind] + rest[behind + 4 :]
-    for old, magic in ((first, snapshots.MAGIC_1), (second, snapshots.MAGIC_2)):
+    for old, magic in ((first, snapshots.MAGIC_1), (second, snapshots.MAGIC_2), (raw, snapshots.MAGIC)):
         restored = ShardMachine(1)
         restored.restore(iter([memoryview(old.replace(snapshots.MAGIC, magic))]))
         now, before = restored.shards[MODEL].info, machine.shards[MODEL].info

@@ -127,7 +127,7 @@ def test_stored_format_7_log_and_snapshot_agree():
     for entry in entries[:-1]:
         replayed.apply(entry)
     assert stored.startswith(b"PSSHARD\x07")
-    assert b"".join(map(bytes, replayed.snapshot())) == stored
+    assert b"".join(map(bytes, replayed.snapshot())) == stored.replace(b"PSSHARD\x07", b"PSSHARD\x0a")
     machine = restored([stored])
     before = [block.weights for block in machine.shards[MODEL].block_versions]
     results = machine.apply(entries[-1]).results

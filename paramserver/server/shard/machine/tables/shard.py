@@ -75,7 +75,6 @@ class TableShard(Shard):
         "_spill",
         "pinned_views",
         "stores",
-        "undo_in_snapshot",
     )
 
     def __init__(self, info: ShardInfo, spill: Path | None) -> None:
@@ -91,8 +90,6 @@ class TableShard(Shard):
         step short of that version, the views show the current version instead. Snapshots do not contain the views. A
         replica therefore has none after it restores a snapshot that is past the pinned version, or has edits at it.
         """
-        self.undo_in_snapshot = False
-        """Whether this replica has written or read a snapshot with undo records, which older servers cannot read."""
         self._pieces: dict[int, dict[int, UpdateRows]] = {}
         """The pieces of each unfinished update, by `_sender`."""
         self._lent: list[PartView] = []
@@ -361,10 +358,9 @@ class TableShard(Shard):
 
     # --- snapshots
 
-    def capture_rest(self, *, with_undo: bool) -> Iterator[Bytes]:
+    def capture_rest(self) -> Iterator[Bytes]:
         views = self._lent = [store.view(self._spill) for store in self.stores]
-        self.undo_in_snapshot |= with_undo
-        return _dump(views, self._kept_pieces(), with_undo)
+        return _dump(views, self._kept_pieces())
 
     def restore_rest(self, take: Callable[[int], bytes]) -> None:
         def count() -> int:
@@ -372,7 +368,6 @@ class TableShard(Shard):
 
         tables = zip(self.info.create.spec.tables, self._buckets, strict=True)
         self.stores = tuple(snapshots.restore(*one, take, revised=self.info.create.revised) for one in tables)
-        self.undo_in_snapshot = any(store.undo is not None for store in self.stores)
         pieces = [decode_rows(take(count())) for _ in range(count())]
         for piece in pieces:
             self._pieces.setdefault(self._sender(piece.contributors), {})[piece.piece] = piece
@@ -404,10 +399,10 @@ def _corrupt(stores: Sequence[RowStore], spill: Path | None) -> str:
     return ""
 
 
-def _dump(views: Sequence[PartView], pieces: Sequence[UpdateRows], with_undo: bool) -> Iterator[Bytes]:
+def _dump(views: Sequence[PartView], pieces: Sequence[UpdateRows]) -> Iterator[Bytes]:
     try:
         for view in views:
-            yield from (memoryview(chunk) for chunk in snapshots.dump(view, with_undo=with_undo))
+            yield from (memoryview(chunk) for chunk in snapshots.dump(view))
     except ViewLost as lost:  # The disk had no room for the old rows, or the snapshot was abandoned.
         raise StorageFull(str(lost)) from None
     yield _COUNT.pack(len(pieces))

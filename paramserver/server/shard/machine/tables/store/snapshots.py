@@ -42,10 +42,10 @@ _NUMBER = struct.Struct("<Q")
 _LENGTH = struct.Struct("<I")
 
 
-def dump(view: PartView, *, with_undo: bool = False) -> Iterator[Buffer]:
+def dump(view: PartView) -> Iterator[Buffer]:
     """Yield the chunks of a view that has no other reader, and then close the view. Raises `ViewLost`."""
     with view:
-        undo, old_weights = view.undo if with_undo else None, view.previous or ()
+        undo, old_weights = view.undo, view.previous or ()
         previous = -1 if view.previous is None else len(old_weights)
         if undo is not None:
             previous, old_weights = _UNDO_FOLLOWS, ()

@@ -179,6 +179,7 @@ def test_a_corrupt_or_truncated_snapshot_is_rejected():
     spec = spec_of()
     store = unsharded_store(spec)
     store.apply([batch_of(spec, range(50))])
+    store.undo = None  # The snapshot then ends with the rows, which the fingerprint covers.
     data = b"".join(snapshots.dump(store.view()))
     for at in range(1, 50 * (16 + 4 * spec.width), 97):
         corrupt = bytearray(data)

@@ -24,7 +24,7 @@ from tests.unit.server.shard.table_state import COMPAT, stored
 
 
 def restarted(store):
-    return restored(store, b"".join(map(bytes, snapshots.dump(store.view(), with_undo=True))))
+    return restored(store, b"".join(map(bytes, snapshots.dump(store.view()))))
 
 
 def write(store, keys):
@@ -77,15 +77,12 @@ def test_the_previous_step_has_the_admission_filter_of_a_grown_table():
     assert len(store.previous_view(0).page().blocks) == grown.filter_blocks
 
 
-def test_a_snapshot_has_undo_records_only_if_every_node_can_read_them():
+def test_a_snapshot_has_undo_records():
     """The stored snapshot of format 10 has one step, before which the table had only the key 99."""
-    for all_read_undo, file in ((False, "shard-6.snapshot"), (True, "shard-10.snapshot")):
-        machine, snapshot = ShardMachine(GROUP, None, lambda answer=all_read_undo: answer), (COMPAT / file).read_bytes()
-        for entry in stored().log.committed[:-2]:
-            machine.apply(as_entry(entry.payload))
-        assert b"".join(map(bytes, machine.snapshot())) == snapshot
-        assert machine.shards[MODEL].undo_in_snapshot == all_read_undo
+    machine, snapshot = ShardMachine(GROUP), (COMPAT / "shard-10.snapshot").read_bytes()
+    for entry in stored().log.committed[:-2]:
+        machine.apply(as_entry(entry.payload))
+    assert b"".join(map(bytes, machine.snapshot())) == snapshot
     (machine := ShardMachine(GROUP)).restore(iter([memoryview(snapshot)]))
     assert snapshot.startswith(b"PSSHARD\x0a")
-    assert machine.shards[MODEL].undo_in_snapshot
     assert list(contents(pages_of(machine.shards[MODEL].stores[0].previous_view(0)))) == [99]
