@@ -26,7 +26,7 @@ from paramserver.server.catalogue.placement.moved import Told
 from paramserver.server.catalogue.placement.registrar import Witness
 from paramserver.server.catalogue.placement.replica_moves import TARGET_PATIENCE_S
 from paramserver.server.catalogue.state import AccessToken, NodeRecord, TokenRole
-from paramserver.server.features import COMPARED_CRCS, OWNERS, RELAYS
+from paramserver.server.features import OWNERS
 from paramserver.server.hosting import HostedDirectory, Hosting, Peers
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import Load
@@ -104,7 +104,7 @@ class Network:
     reported_addresses: Callable[[], tuple[Told, Container[NodeId]]] | None = None
     nodes_without: Callable[[str], Sequence[NodeId]] = lambda _: ()
     """Returns the nodes with replicas that may not support the named feature."""
-    all_nodes_without: Callable[[str], Sequence[NodeId]] = lambda _: ()
+    peer_starts_closed: Callable[[], bool] = lambda: False
     witness: Witness | None = None
     charter: Charter | None = None
     """Without it, no server can join automatically."""
@@ -186,9 +186,7 @@ class Assembly:
             term=lambda: self.groups.leader(CATALOGUE_GROUP)[1] if CATALOGUE_GROUP in self.groups.hosted else 0,
             leaders=self.shards,
         )
-        self._relay = Relay(
-            self.groups, network.unary, cluster, self._connected_peers, lambda: network.all_nodes_without(RELAYS)
-        )
+        self._relay = Relay(self.groups, network.unary, cluster, self._connected_peers)
         self._internal = InternalService(self.groups, cluster, self._orders.order, self._relay)
         self.freshness = freshness = Freshness(self.groups, network.send_message)
         limits = options.limits or Limits()
@@ -206,7 +204,7 @@ class Assembly:
             cluster=cluster,
             reported_addresses=network.reported_addresses,
             lacking=network.nodes_without,
-            lacking_anywhere=network.all_nodes_without,
+            peer_starts_closed=network.peer_starts_closed,
             witness=network.witness,
             check_streams=self._capacity.check_shrinking,
             target_patience_s=options.target_patience_s,
@@ -229,7 +227,6 @@ class Assembly:
             load=self.load,
             lanes=network.lane_listener,
             post=network.send_message,
-            lacking=network.nodes_without,
             established=owners.established,
         )
         rows, pace = self.data.rows, self.data.pace
@@ -340,11 +337,7 @@ class Assembly:
         if group == CATALOGUE_GROUP:
             self.catalogue.reset()
             return self.catalogue, LeadershipListener(group, self.catalogue_leader, self.board)
-        machine = ShardMachine(
-            group,
-            self._storage.scratch,
-            all_compare_crcs=lambda: not self._network.nodes_without(COMPARED_CRCS),
-        )
+        machine = ShardMachine(group, self._storage.scratch)
         leader = self.shards[group] = ShardLeader(
             machine=machine,
             replica=replica,

@@ -27,8 +27,15 @@ from paramserver.numerics.tables.keys import distinct
 from paramserver.numerics.tables.optimizers import RowOptimizer, ftrl, rowwise_adagrad
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.server.features import ELASTIC, GROUPS, REVISED_TABLES, ROUNDS, SUMS, TABLES
 from paramserver.server.shard.machine.tables.store.row_store import RowStore
+
+# These names are sent to peers, so they must never change.
+SUMS = "sums"
+ELASTIC = "elastic"
+ROUNDS = "rounds"
+GROUPS = "parameter groups"
+TABLES = "tables"
+REVISED_TABLES = "revised tables"
 
 _EXPECTED = {
     SUMS: "b57621db716ba195e39e699a3d23002f",

@@ -13,7 +13,6 @@ from paramserver.numerics.codecs import SCHEMES
 from paramserver.numerics.optimizers import OPTIMIZERS
 from paramserver.numerics.types import Codec, GradientCodec
 from paramserver.server.catalogue import commands as catalogue_commands
-from paramserver.server.features import KNOWN_TO_ALL
 from paramserver.server.shard.machine import commands as shard_commands
 from paramserver.v1 import paramserver_pb2 as pb
 
@@ -34,7 +33,7 @@ def test_every_excerpt_names_its_file() -> None:
     assert PAGE.count("```python") == len(EXCERPTS)
 
 
-@pytest.mark.parametrize("kind", sorted(OPTIMIZERS.keys() - KNOWN_TO_ALL))
+@pytest.mark.parametrize("kind", sorted(OPTIMIZERS.keys() - {"sgd", "momentum", "adam"}))
 def test_optimizer_is_named_only_in_its_module_the_registry_and_the_exports(kind: str) -> None:
     """A search for an optimizer's name finds only the three files that a new optimizer must change.
 
@@ -45,6 +44,7 @@ def test_optimizer_is_named_only_in_its_module_the_registry_and_the_exports(kind
     command += tuple(f":!{path}" for path in ("*torch*", "*transformers*", "*lightning*", "*lab/simulation/*"))
     command += (":!worker/adapters/jax/optax_chain.py", ":!paramserver/lab/gpu_check.py", ":!*chaos*")
     command += tuple(f":!{path}" for path in ("*table*", "*/_old_pickles.py", "*/known_answers.py", "*lab/bench/*"))
+    command += (":!paramserver/server/features.py",)  # It lists the optimizers of the previous release.
     paths = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
     folder = "paramserver/numerics/optimizers"
     assert set(paths) == {"paramserver/__init__.py", f"{folder}/__init__.py", f"{folder}/{kind}.py"}

@@ -15,4 +15,4 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
         return {node: self._introductions.features_of(node) for node in groups.addresses if node != groups.node}
 
     monkeypatch.setattr(NodeFeatures, "_of_peers", of_peers)
-    monkeypatch.setattr(NodeFeatures, "lacking", NodeFeatures.lacking_anywhere)
+    monkeypatch.setattr(NodeFeatures, "_holders", lambda self: self._parts.groups.addresses.keys())

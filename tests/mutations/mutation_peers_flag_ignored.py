@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.catalogue.backups.opening import Opening
+from paramserver.server.membership.node_features import NodeFeatures
 
 NAME = "peers_flag_ignored"
 HAZARD = "41: a new cluster is open because a server without the flag leads first (I7)"
@@ -10,4 +10,4 @@ CAUGHT_BY = ["tests/simulation/test_simulation_closed.py::test_first_seeds_pass_
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Opening, "must_close", property(lambda self: self._machine.is_new and self._start_closed))
+    monkeypatch.setattr(NodeFeatures, "peer_starts_closed", lambda self: False)

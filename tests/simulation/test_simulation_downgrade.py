@@ -6,34 +6,39 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver import errors
 from paramserver.lab.simulation.unattended.programs import sleep
-from paramserver.server.features import BATCHES, BUNDLES
+from paramserver.server import features
 from paramserver.server.membership.node_features import NodeFeatures
 from tests.simulation.api.cluster import SimulatedCluster
 
 
-@pytest.mark.parametrize("feature", [BATCHES, BUNDLES])
-def test_a_downgrade_is_rejected_before_the_metadata_group_has_recorded_the_upgrade(monkeypatch, feature):
-    """Leaders use a feature as soon as the last server's handshake reports it."""
+def test_a_downgrade_is_rejected_before_the_metadata_group_has_recorded_the_upgrade(monkeypatch):
+    """Leaders use a feature as soon as the last server's handshake reports it. AdamW stands for a new feature."""
+    monkeypatch.setattr(features, "KNOWN_TO_ALL", features.KNOWN_TO_ALL - {"adamw"})
     with closing(SimulatedCluster(nodes=3, groups=1)) as cluster:
         *others, last = cluster.machines
         newer = dict(last.features)
-        older = last.features = {name: digest for name, digest in newer.items() if name != feature}
+        older = last.features = {name: digest for name, digest in newer.items() if name != "adamw"}
 
-        def peers_after_restart(features):
+        def peers_after_restart(reported):
             last.kill("the test")
             sleep(1)
-            last.features = features
+            last.features = reported
             last.start()
             sleep(5)
             return sum(last.node in machine.server.transport.connected for machine in others)
 
+        def create():
+            cluster.connect().model("m", initial={"w": np.zeros(1)}, optimizer=paramserver.adamw(1.0))
+
         def work():
-            options = {"optimizer": paramserver.sgd(1.0), "mode": paramserver.asp()}
-            cluster.connect().model("m", initial={"w": np.zeros(1)}, **options)
+            with pytest.raises(errors.FailedPrecondition, match="needs adamw, which node 3 may lack"):
+                create()
             assert peers_after_restart(older) == 2
             monkeypatch.setattr(NodeFeatures, "reported", lambda *_: frozenset())
             assert peers_after_restart(newer) == 2
+            create()
             assert peers_after_restart(older) == 0
 
         cluster.run(cluster.start)

@@ -3,10 +3,13 @@
 import re
 from contextlib import closing
 
+import numpy as np
 import pytest
 
+import paramserver
 from paramserver.lab.simulation.unattended.programs import sleep
 from paramserver.server.features import COMMAND_FEATURES
+from paramserver.server.membership.node_features import NodeFeatures
 from paramserver.wire import previous_release
 from tests.simulation.api.cluster import SimulatedCluster
 
@@ -51,3 +54,25 @@ def test_the_next_release_need_not_report_the_features_of_0_12_0(cluster):
     *others, last = cluster.machines
     cluster.run(lambda: restart(last, without(last.features, previous_release.FEATURES)))
     assert all(last.node in machine.server.transport.connected for machine in others)
+
+
+@pytest.mark.parametrize("record", [None, frozenset({"sgd", "fp16"})], ids=["no handshake", "old record"])
+def test_a_server_that_stays_down_after_an_upgrade_from_an_old_release_holds_nothing_back(cluster, monkeypatch, record):
+    """All servers were stopped and upgraded together, and node 3 has not started yet."""
+    *others, last = cluster.machines
+    of_peers = NodeFeatures._of_peers
+    monkeypatch.setattr(NodeFeatures, "_of_peers", lambda self: of_peers(self) | {last.node: record})
+
+    def work():
+        last.kill("the test")
+        for machine in others:
+            restart(machine, machine.features)
+        client, tables = cluster.connect(), {"ids": paramserver.table(1, paramserver.sgd(1.0), max_rows=10)}
+        options = {"optimizer": paramserver.adamw(1.0), "mode": paramserver.asp(), "tables": tables}
+        model = client.model("m", initial={"w": np.zeros(1)}, rank=0, **options)
+        model.push({"w": np.ones(1)}, rows={"ids": ([5], np.ones((1, 1)))}).result()
+        assert model.tables["ids"].contains([5, 6]).tolist() == [True, False]
+        with client.lock("new"):
+            assert not any(machine.server.parts.catalogue_leader.opening._starts_closed() for machine in others)
+
+    cluster.run(work)

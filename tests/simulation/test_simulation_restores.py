@@ -13,7 +13,6 @@ from paramserver import Change, errors
 from paramserver.admin import backup, backup_checks, backup_folder
 from paramserver.cli.cluster.backup import ProgressLines
 from paramserver.lab.simulation.unattended.programs import sleep
-from paramserver.server.features import OVERFLOWED
 from paramserver.server.shard.machine.tables.alarms import overflows
 from paramserver.worker.checkpoint import files
 from paramserver.worker.push.row_step import RowStep
@@ -271,7 +270,7 @@ def test_restore_continues_after_a_corrupt_file(tmp_path):
 
 
 def test_only_a_checkpoint_may_bring_weights_that_are_not_finite(tmp_path):
-    """A change keeps an overflowed tensor but adds none, and an older server makes the load fail with its name."""
+    """A change keeps an overflowed tensor but adds none."""
     options = {"optimizer": paramserver.sgd(HUGE_RATE), "rank": 0}
 
     def work(cluster, client):
@@ -288,8 +287,3 @@ def test_only_a_checkpoint_may_bring_weights_that_are_not_finite(tmp_path):
             client.load(tmp_path / "untrained.npz", name="untrained")
 
     on_cluster(work)
-    with closing(SimulatedCluster(nodes=3, groups=1)) as mixed:
-        del mixed.machines[2].features[OVERFLOWED]
-        mixed.run(mixed.start)
-        with pytest.raises(errors.FailedPrecondition, match="overflowed checkpoints, which node 3 may lack"):
-            mixed.run(lambda: mixed.connect().load(tmp_path / "m.npz"))

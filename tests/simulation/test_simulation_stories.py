@@ -16,7 +16,7 @@ from paramserver.lab.simulation.stories.stage import Stage
 from paramserver.lab.simulation.unattended.clients import SimulatedAdmin
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 from paramserver.lab.simulation.unattended.world import DATA_DIRECTORY
-from paramserver.server.features import JOINING
+from paramserver.server.features import FULL_TABLES
 from paramserver.server.membership.standing import Standing
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.simulation.seeds import find_failure
@@ -249,14 +249,14 @@ def test_init_survives_the_loss_of_a_founder(site):
 
 @story("clusters healed")
 def test_a_later_server_knows_the_features_of_a_founder_that_was_lost_at_once(site):
-    """As the metadata leader, it would otherwise admit no server in the founder's place."""
+    """As the metadata leader, it would otherwise use no new feature until the founder is replaced."""
     init_until_the_first_founder_has_its_number(site)
     site.stage.truth.lose(site.stop(3))
     site.await_ready(1, 2)
     site.start(4)
     site.await_ready(4)
     leader = site.stage.nodes[4].server.parts.catalogue_leader
-    assert wait_until(lambda: not leader.lacking(JOINING), 1.5)
+    assert wait_until(lambda: not leader.lacking(FULL_TABLES), 1.5)
 
 
 @story("foundings repeated", "directories set aside")

@@ -220,10 +220,6 @@ class Introductions:
         """Return the features that the node reported in its latest handshake, or None if there was none."""
         return self._known_to.get(node)
 
-    def supports(self, node: NodeId, name: str) -> bool:
-        """Return whether the node reported a feature in its latest handshake."""
-        return name in self._known_to.get(node, ())
-
     @property
     def uuid(self) -> bytes:
         """The UUID of this node's data directory."""

@@ -73,7 +73,7 @@ from paramserver.server.catalogue.sessions import CommandResult, NotApplied, Ses
 from paramserver.server.catalogue.state import AccessToken, ModelId, ModelRecord, NodeRecord, SessionId
 from paramserver.server.catalogue.tokens.records import RevokeToken
 from paramserver.server.defaults import LEASE_MS
-from paramserver.server.features import DRAINS, FULL_TABLES, REVISED_TABLES
+from paramserver.server.features import FULL_TABLES
 from paramserver.wire.protos import RankView
 
 log = logging.getLogger(__name__)
@@ -146,7 +146,7 @@ class CatalogueLeader:
         confirm: Callable[[], Awaitable[object]] | None = None,
         reported_addresses: Callable[[], tuple[Told, Container[NodeId]]] | None = None,
         lacking: Callable[[str], Sequence[NodeId]] = lambda _: (),
-        lacking_anywhere: Callable[[str], Sequence[NodeId]] = lambda _: (),
+        peer_starts_closed: Callable[[], bool] = lambda: False,
         witness: Witness | None = None,
         check_streams: CheckStreams = lambda *_: None,
         target_patience_s: float = TARGET_PATIENCE_S,
@@ -171,7 +171,7 @@ class CatalogueLeader:
             reported_addresses: Returns the addresses that nodes report, and the nodes that have certainly moved (see
                 `placement.moved`).
             lacking: Returns the nodes with replicas that may not support the named feature, optimizer or codec.
-            lacking_anywhere: The same for all nodes.
+            peer_starts_closed: Returns whether another server is known to have `--start-closed`.
             witness: This server's own knowledge. Without it, no facts about the cluster are recorded.
             check_streams: Rejects a drain or rebalance that leaves too few nodes for a model's push streams.
             target_patience_s: How long a move waits for a target that cannot hold the new replica.
@@ -197,11 +197,11 @@ class CatalogueLeader:
         self._leadership: Leadership | None = None
         self._news = asyncio.Event()
         """This event is set and replaced whenever entries are applied or this node stops leading."""
-        self.holds = Holds(now_ms, lacking)
+        self.holds = Holds(now_ms)
         """Keeps the published weights that readers and backups still need."""
         self.backups = CutRequests(self, machine, self.holds)
         """Handles requests for a cut."""
-        self.opening = Opening(self, machine, start_closed=start_closed, lacking=lacking_anywhere)
+        self.opening = Opening(self, machine, starts_closed=lambda: start_closed or peer_starts_closed())
         """Decides which calls a closed cluster serves, and opens it."""
         self.changes = ModelChanges(self, self.backups)
         """Handles learning rate changes and pins."""
@@ -220,7 +220,6 @@ class CatalogueLeader:
             self._execute,
             self._report,
             lambda: self._machine.leaving,
-            lambda: not self.lacking(REVISED_TABLES),
             lambda: not self.lacking(FULL_TABLES),
         )
         self._leases.leading(self._machine.models, self._now_ms())
@@ -545,15 +544,7 @@ class CatalogueLeader:
         machine = self._machine
         mover = Mover(lambda: machine.placement, lambda: machine.groups, node_client, commit, self._target_patience_s)
         outdated_nodes = frozenset if self._witness is None else self._witness.outdated_nodes
-        return Administration(
-            machine,
-            node_client,
-            mover,
-            self._cluster,
-            self._check_streams,
-            outdated_nodes,
-            all_resume_drains=lambda: not self.lacking(DRAINS),
-        )
+        return Administration(machine, node_client, mover, self._cluster, self._check_streams, outdated_nodes)
 
     def _administering(self) -> Administration:
         administration = self.require_leadership().administration
@@ -668,7 +659,7 @@ class CatalogueLeader:
             await registrar.run()
 
     async def _record_absences(self, absences: Absences) -> None:
-        if self._witness is not None and self._witness.records_facts():
+        if self._witness is not None:
             await self._quietly(absences)
 
     async def _follow(self, node_client: NodeClient, told: Callable[[], tuple[Told, Container[NodeId]]]) -> None:

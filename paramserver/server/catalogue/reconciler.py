@@ -119,11 +119,9 @@ class ShardReconciler:
         execute: Execute,
         report: Callable[[Report], Awaitable[None]],
         leaving: Callable[[], Mapping[ModelId, DeletedModel]] = dict,
-        can_revise: Callable[[], bool] = lambda: True,
         can_check_room: Callable[[], bool] = lambda: True,
     ) -> None:
-        """`can_revise` returns whether every node supports `ReviseTables`, and `can_check_room` its `checks_room`."""
-        self._can_revise = can_revise
+        """`can_check_room` returns whether every node supports `ReviseTables.checks_room`."""
         self._can_check_room = can_check_room
         self._checks_room = False
         """The result of `can_check_room` at the last call of `poke_all`."""
@@ -337,7 +335,7 @@ class ShardReconciler:
             dropping,
             checks_room,
         )
-        if is_confirmed or not self._can_revise():
+        if is_confirmed:
             return None
         return ReviseTables(
             model=model.model,

@@ -16,7 +16,7 @@ from paramserver.server.catalogue.state import NodeRecord
 from paramserver.server.config import NodeConfig
 from paramserver.server.directory import save as save_directory
 from paramserver.server.disk import Disk
-from paramserver.server.features import CLUSTER_FACTS, why_too_old
+from paramserver.server.features import why_too_old
 from paramserver.server.membership.application import Surroundings
 from paramserver.server.membership.node_features import NodeFeatures
 from paramserver.server.membership.standing import Standing
@@ -73,13 +73,13 @@ class Member:
             members=self._members,
             reported_addresses=self._reported_addresses,
             nodes_without=lambda name: self._features.lacking(name),
-            all_nodes_without=lambda name: self._features.lacking_anywhere(name),
+            peer_starts_closed=lambda: self._features.peer_starts_closed(),
             witness=self,
             charter=Charter(identity=disk.identity, terms=disk.listed.terms, members=config.members),
         )
 
     def attach(self, parts: assembly.Assembly) -> None:
-        identity, introductions = self._disk.identity, self._introductions
+        introductions = self._introductions
         self._parts = parts
         self._standing = Standing(
             self._config,
@@ -96,7 +96,6 @@ class Member:
             introductions,
             own=self._own_features,
             connected=lambda: self._transport.connected,
-            founds_closed=lambda: self._config.start_closed and not identity.activated and not identity.joined,
         )
         parts.groups.moved = dict(self._disk.moved)
         introductions.on_address = parts.groups.adopt_reported_address
@@ -128,9 +127,6 @@ class Member:
         return {**moved, **reported, identity.node: (identity.uuid, self._config.address)}, set(moved)
 
     # --- `registrar.Witness`
-
-    def records_facts(self) -> bool:
-        return not self._features.lacking(CLUSTER_FACTS)
 
     def reported_features(self, node: NodeRecord) -> frozenset[str]:
         return self._features.reported(node)

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import hashlib
 
-from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.interface import NodeId
 from paramserver.model.spec import Mode
@@ -21,7 +20,6 @@ from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.sessions import SessionProof
 from paramserver.server.catalogue.state import AccessToken, TokenRole
-from paramserver.server.features import CUT, RESTORED, nodes_without
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.locks import LocksService
 from paramserver.server.rpc.tokens import without_certificates
@@ -57,7 +55,6 @@ class BackupService:
         return pb.BackupResponse(tokens=map(protos.from_token, self._machine.placement.tokens.values()))
 
     async def _cut(self, request: pb.BackupRequest) -> pb.BackupResponse:
-        self._check_known(CUT)
         caller = SessionProof(request.session, 0, hashlib.sha256(request.secret).digest())
         cut = await self._leader.backups.cut(caller)
         response = pb.BackupResponse(tokens=map(protos.from_token, cut.tokens), lease_ms=self._leader.lease_ms)
@@ -73,17 +70,6 @@ class BackupService:
                 one.pin, one.step = model.pin.number, model.pin.step
         return response
 
-    def _check_known(self, what: str) -> None:
-        if lacking := nodes_without(what, self._leader.lacking):
-            raise Refusal(
-                Reason.CONFLICT,
-                f"an older version may be running on {lacking}: no current version has responded there since this "
-                "server started",
-                condition=Condition.OLDER_SERVER,
-                feature=what,
-                hint=f"upgrade or start {lacking} with this server's version",
-            )
-
     async def restore(self, request: pb.RestoreRequest, context: Context = None) -> pb.RestoreResponse:
         """Restore the metadata in the request. Repeating the call is safe, because existing data is kept."""
         await self._leader.confirmed()
@@ -98,7 +84,6 @@ class BackupService:
         return pb.RestoreResponse(behind=behind, closed=closed, lock_token=self._machine.locks.last_token)
 
     async def _restore_history(self, message: pb.RestoreHistory) -> None:
-        self._check_known(RESTORED)
         history = read(RestoreHistory, message)
         if any(not 0 < number < NUMBER_MAX for number in (*(one.view for one in history.rounds), *history.epochs)):
             raise invalid("history", f"views and epochs from 1 to {NUMBER_MAX - 1}", "others")

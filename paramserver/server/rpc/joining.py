@@ -14,7 +14,6 @@ from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.records import ADDRESS_CHARACTERS_MAX
 from paramserver.server.config import split_address
-from paramserver.server.features import JOINING, require
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.groups import Groups
 from paramserver.server.rpc.unary_client import UnaryClient
@@ -91,7 +90,6 @@ class JoinService:
             response.node, response.founder = founder, True
             response.founders.update(founders)
         elif self._leader.leads:
-            require(JOINING, self._leader.lacking, "--join-cluster")
             if (await call_back(self._unary, request.address)).node_uuid != request.node_uuid:
                 raise Refusal(
                     Reason.NOT_READY, f"the cluster reaches another server at {request.address}; check --listen"

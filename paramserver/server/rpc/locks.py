@@ -10,15 +10,14 @@ from fnmatch import fnmatchcase
 
 import grpc
 
-from paramserver.common.conditions import Condition
-from paramserver.common.errors import Reason, Refusal, invalid, refuse_problems
+from paramserver.common.errors import invalid, refuse_problems
 from paramserver.common.listing import listed
 from paramserver.common.names import composed, name_problems
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.locks.barriers import Arrival, BarrierParties
 from paramserver.server.catalogue.locks.records import AcquireLock, RaiseLockToken
 from paramserver.server.catalogue.machine import CatalogueMachine
-from paramserver.server.features import BARRIER_JOBS, LOCKS, nodes_without
+from paramserver.server.features import BARRIER_JOBS
 from paramserver.server.rpc.calls import Context, MethodHandlers
 from paramserver.server.rpc.catalogue import _caller, _length
 from paramserver.server.security.clock import ClusterClock
@@ -120,15 +119,6 @@ class LocksService:
         """
         _within("lock_token", floor, 0, NUMBER_MAX)
         self._leader.require_leadership()
-        if not self._machine.locks.last_token and (lacking := nodes_without(LOCKS, self._leader.lacking)):
-            raise Refusal(
-                Reason.CONFLICT,
-                f"locks and barriers need support on every node, and {lacking} may run an older version: no current "
-                "version has responded there since this server started",
-                condition=Condition.OLDER_SERVER,
-                feature=LOCKS,
-                hint=f"upgrade or start {lacking} with this server's version",
-            )
         await self._leader.commit(RaiseLockToken(max(1, floor, int(self._wall.now_s() * 1e6))))
 
     async def _enable(self) -> None:

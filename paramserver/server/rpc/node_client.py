@@ -87,7 +87,6 @@ class GrpcNodeClient:
             {node: status.memory_capacity for node, status in answers.items()},
             {node: status.zone for node, status in answers.items()},
             {(state.group, node): state.replica for node, status in answers.items() for state in status.groups},
-            frozenset(node for node, status in answers.items() if not status.can_rebalance),
             volumes={node: status.pace.volume_bytes for node, status in answers.items()},
             volume_sizes={node: status.pace.volume_size_bytes for node, status in answers.items()},
             unfit=frozenset(node for node, status in answers.items() if _is_unfit(status)),

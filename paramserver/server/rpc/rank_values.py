@@ -9,16 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 
 from paramserver.common.checksum import crc32c
-from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal, disk_full, invalid
-from paramserver.consensus.core.interface import GroupId, NodeId
+from paramserver.consensus.core.interface import GroupId
 from paramserver.consensus.runtime.interface import Committed, Refused
 from paramserver.model.spec import STEP_MAX
-from paramserver.server.features import GROUPS, nodes_without
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.futures import result_of
 from paramserver.server.shard.leader.leader import ShardLeader
@@ -43,17 +41,11 @@ _REASONS = {
 class RankValuesService:
     """Serves the three calls.
 
-    `leader_for(cluster, group, model)` checks the caller's access and returns the group's leader. `lacking(feature)`
-    returns the nodes that are not known to support a feature.
+    `leader_for(cluster, group, model)` checks the caller's access and returns the group's leader.
     """
 
-    def __init__(
-        self,
-        leader_for: Callable[[bytes, GroupId, int], ShardLeader],
-        lacking: Callable[[str], Sequence[NodeId]],
-    ) -> None:
+    def __init__(self, leader_for: Callable[[bytes, GroupId, int], ShardLeader]) -> None:
         self._leader_for = leader_for
-        self._lacking = lacking
 
     async def gather(self, request: pb.GatherRequest, context: Context) -> pb.GatherResponse:
         command = read(AddGathered, request.add)
@@ -71,7 +63,7 @@ class RankValuesService:
                 missing = aggregator.gathers.missing_in(command.position, command.key, aggregator.info)
                 if gather is None or command.rank not in gather.values or not missing:
                     absent = aggregator.gathers.past(order_of(command.position, command.key), aggregator.info)
-                    await self._commit(leader, command.with_absent(absent))
+                    await commit(leader, command.with_absent(absent))
                     continue
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout_at(deadline):
@@ -83,7 +75,9 @@ class RankValuesService:
     async def put_state(self, request: pb.PutStateRequest, context: Context) -> pb.PutStateResponse:
         command = read(PutState, request.put)
         _check_step(command.step)
-        await self._commit(self._leader_for(request.cluster, request.group, command.model), command)
+        leader = self._leader_for(request.cluster, request.group, command.model)
+        leader.serving(command.model, command.generation)
+        await commit(leader, command)
         return pb.PutStateResponse()
 
     async def get_state(self, request: pb.GetStateRequest, context: Context) -> pb.GetStateResponse:
@@ -97,23 +91,6 @@ class RankValuesService:
         record = values.newest(request.key, request.rank, request.step)
         index = [] if request.without_index else [one.to_proto() for one in values.index(request.step)]
         return pb.GetStateResponse(record=None if record is None else record.to_proto(), index=index)
-
-    async def _commit(self, leader: ShardLeader, command: AddGathered | PutState) -> None:
-        """Check that all nodes support the command, and then commit it. May raise `Refusal`."""
-        if not leader.serving(command.model, command.generation).shard.extended:
-            self._check_all_nodes_know()
-        await commit(leader, command)
-
-    def _check_all_nodes_know(self) -> None:
-        if nodes := nodes_without(GROUPS, self._lacking):
-            raise Refusal(
-                Reason.CONFLICT,
-                f"gather() and track() need a feature that {nodes} may lack: it runs an older version, or has not been "
-                "reachable since this server started",
-                condition=Condition.OLDER_SERVER,
-                feature=GROUPS,
-                hint=f"upgrade or start {nodes} with this server's version",
-            )
 
 
 async def commit(leader: ShardLeader, command: Small) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Collection, Set
+from collections.abc import Callable, Set
 from typing import Any
 
 from google.protobuf.message import Message
@@ -39,7 +39,7 @@ class _Detour:
 class Relay:
     """Makes calls to other nodes, and relays theirs.
 
-    `connected` returns the peers from which consensus messages arrive, and `older` those that cannot relay.
+    `connected` returns the peers from which consensus messages arrive.
     """
 
     def __init__(
@@ -48,13 +48,11 @@ class Relay:
         unary: UnaryClient,
         cluster: bytes,
         connected: Callable[[], Set[NodeId]],
-        older: Callable[[], Collection[NodeId]] = tuple,
     ) -> None:
         self._groups = groups
         self._unary = unary
         self._cluster = cluster
         self._connected = connected
-        self._older = older
         self._detours: dict[NodeId, _Detour] = {}
         self._tried = Counter[NodeId]()
         """How many detours to each node were begun, so that the relays take turns."""
@@ -117,7 +115,7 @@ class Relay:
         if self._detours.pop(node, None) is not None:
             return
         connected = self._connected()
-        if relays := sorted((self._groups.addresses.keys() & connected) - {node, *self._older()}):
+        if relays := sorted((self._groups.addresses.keys() & connected) - {node}):
             until_s = asyncio.get_running_loop().time() + DIRECT_AGAIN_S * (node in connected)
             self._detours[node] = _Detour(relays[self._tried[node] % len(relays)], until_s)
             self._tried[node] += 1

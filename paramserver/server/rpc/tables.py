@@ -12,7 +12,7 @@ which the replica keeps until it has been saved (R4 pinned-step).
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from itertools import compress
@@ -25,7 +25,6 @@ from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.interface import GroupId
 from paramserver.model.spec import TABLES_MAX
 from paramserver.numerics.tables.keys import HASH, Hashes, check_hashes
-from paramserver.server.features import FENCED_EDITS, NAMED_TABLES, require
 from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.futures import result_of
 from paramserver.server.rpc.pull import PullRequirement, PullService, checked
@@ -234,9 +233,6 @@ async def load_rows(
     if len(command.page) > PAGE_BYTES_MAX:
         raise invalid("page", f"at most {PAGE_BYTES_MAX} bytes", len(command.page), reason=Reason.TOO_LARGE)
     leader = leader_for(request.cluster, request.group, command.model)
-    # A server of an older release cannot apply `LoadRows`, so the command must not enter the log of such a server. A
-    # model with tables can be created only if every replica supports the command. It is therefore enough to check that
-    # this model has tables.
     if not isinstance(leader.serving(command.model, command.generation).shard, TableShard):
         raise invalid("model", "a model with tables", "one without")
     await commit(leader, command)
@@ -245,7 +241,6 @@ async def load_rows(
 
 async def edit_rows(
     leader_for: Callable[[bytes, GroupId, int], ShardLeader],
-    lacking: Callable[[str], Sequence[int]],
     request: pb.EditRowsRequest,
     _: Context,
 ) -> pb.EditRowsResponse:
@@ -256,11 +251,10 @@ async def edit_rows(
     if len(command.page) > PAGE_BYTES_MAX or len(command.edit_id) > 16:
         raise invalid("page", f"at most {PAGE_BYTES_MAX} bytes", len(command.page), reason=Reason.TOO_LARGE)
     if command.page:
-        require(NAMED_TABLES, lacking, "writing or deleting rows")
         if leader.paused:  # Otherwise, the edit could precede the pin in one group and follow it in another.
             raise Refusal(Reason.BUSY, "the group is paused for the start of a backup", retry_after_ms=20)
         await commit(leader, command)
-    elif request.fence and not lacking(FENCED_EDITS):
+    elif request.fence:
         await commit(leader, FenceEdits(model=command.model, generation=command.generation))
     elif not await result_of(leader.confirm):
         raise leader.not_leader()

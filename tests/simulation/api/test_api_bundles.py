@@ -6,8 +6,6 @@ import pytest
 import paramserver
 from paramserver import errors
 from paramserver.server.catalogue.models import table_groups
-from paramserver.server.features import BUNDLES
-from paramserver.server.membership.node_features import NodeFeatures
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.worker.push import gradients
 from tests.process.online_helpers import table
@@ -58,20 +56,6 @@ def test_large_position_is_stored_before_its_push(entries, client):
         push(model, "x" * 30_000)
         assert len(entries) == 3
     assert len(opened(client).position) == 30_000
-
-
-def test_bundles_begin_when_the_last_node_supports_them(entries, monkeypatch, cluster):
-    older = [2]
-    monkeypatch.setattr(NodeFeatures, "lacking_anywhere", lambda self, name: older if name == BUNDLES else [])
-    monkeypatch.setattr(NodeFeatures, "_holders", lambda self: {1, 2})
-    model, sizes = opened(cluster.connect()), []
-    for step, nodes in enumerate([[2], [2], [], [], [2], [2]]):
-        older[:] = nodes
-        entries.clear()
-        push(model, step)
-        sizes.append(len(entries))
-    assert sizes == [3, 3, 3, 1, 3, 3]
-    assert (model.position, counts(model)) == (5, {6})
 
 
 def test_push_that_the_leader_rejects_leaves_neither_rows_nor_a_position(entries, client, monkeypatch):

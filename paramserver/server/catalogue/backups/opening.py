@@ -7,17 +7,15 @@ The first command that registers a node also records whether the cluster is clos
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Protocol
 
 from paramserver.common.errors import CLOSED_CAUSE, Reason, Refusal
-from paramserver.consensus.core.interface import NodeId
 from paramserver.net.access import Access
 from paramserver.server.catalogue.commands import Command, OpenCluster
 from paramserver.server.catalogue.interface import LeaderView
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.sessions import CommandResult
-from paramserver.server.features import CLOSED_CLUSTERS, STARTS_OPEN
 
 log = logging.getLogger(__name__)
 
@@ -33,29 +31,17 @@ class Leader(LeaderView, Protocol):
 
 
 class Opening:
-    """`start_closed` is this server's flag. `lacking` also returns nodes without replicas."""
+    """`starts_closed` returns whether any server is known to have the flag."""
 
-    def __init__(
-        self,
-        leader: Leader,
-        machine: CatalogueMachine,
-        *,
-        start_closed: bool,
-        lacking: Callable[[str], Sequence[NodeId]],
-    ) -> None:
-        self._lacking = lacking
+    def __init__(self, leader: Leader, machine: CatalogueMachine, *, starts_closed: Callable[[], bool]) -> None:
         self._leader = leader
         self._machine = machine
-        self._start_closed = start_closed
+        self._starts_closed = starts_closed
 
     @property
     def must_close(self) -> bool:
         """Whether the cluster is new, and any of its servers has the flag."""
-        if not self._machine.is_new:
-            return False
-        lacking = self._lacking
-        # Older releases report neither feature.
-        return self._start_closed or bool(set(lacking(STARTS_OPEN)) - set(lacking(CLOSED_CLUSTERS)))
+        return self._machine.is_new and self._starts_closed()
 
     @property
     def is_closed(self) -> bool:

@@ -44,21 +44,7 @@ from paramserver.server.catalogue.ranks.leases import LeaseKey
 from paramserver.server.catalogue.reconciler import Confirmed, ShardReconciler
 from paramserver.server.catalogue.sessions import CommandResult, NotApplied, SessionProof
 from paramserver.server.catalogue.state import ModelId, ModelRecord, SessionId
-from paramserver.server.features import (
-    CHOSEN_GROUPS,
-    DISCARD,
-    FULL_TABLES,
-    GUARDED_LOADS,
-    HISTORY,
-    NAMED_TABLES,
-    PARTS,
-    REVISED_TABLES,
-    SHIFTED_TABLES,
-    STRIPES,
-    needed,
-    nodes_without,
-    require,
-)
+from paramserver.server.features import FULL_TABLES, GUARDED_LOADS, needed, require
 from paramserver.server.shard.machine.commands import CheckpointOrigin, HoldShard, OpenShard, ReviseTables
 
 LOADING_RETRY_MS = 200
@@ -131,9 +117,10 @@ class Lifecycle:
             )
         rule, groups = self._rule(spec), tuple[GroupId, ...]()
         if existing is None:
-            self._check_all_nodes_know(with_shifts(spec, [0] * len(spec.tables)))
+            self._check_all_nodes_know(spec)
             spec, groups = await self._place(spec, rule)
-        spec = self._storable(spec if existing is None else replace(spec, history=existing.spec.history))
+        else:
+            spec = replace(spec, history=existing.spec.history)
         answer = await self._commit_spec(caller, CreateModel(spec, rule, groups))
         return await self._complete(reconciler, answer.value)
 
@@ -162,16 +149,13 @@ class Lifecycle:
         spec = replace(spec, name=self._machine.known_as(spec.name))
         self._check_all_nodes_know(spec)
         saved_shifts = [table.shift for table in spec.tables]
-        if changes:
-            require(NAMED_TABLES, self._leader.lacking, "changing a model")
-        else:
+        if not changes:
             before = self._machine.named(spec.name)
             # Another spec is reported as such. The upload of a published version replaces nothing.
             if before and with_limits_of(before.spec, spec) == before.spec and spec.mode is not Mode.PUBLISHED:
                 await self._check_replaceable(caller, before, replacement)
             self._refuse_unexpected_drops(spec, loads=True)
             spec = replace(await self._grow_existing(caller, spec), history=spec.history)
-        spec = self._storable(spec)
         rule = self._rule(spec)
         spec, copy_of = with_shifts(spec, saved_shifts), self._with_same_tables(spec) if changes else 0
         spec, groups = await self._place(spec, rule, parts=parts, copy_of=copy_of)
@@ -251,9 +235,6 @@ class Lifecycle:
             return spec
         wanted = grown(found.spec, limits_of(spec), dropping_of(spec))
         if wanted != found.spec and not self._leader.answered(caller):
-            if lacking := nodes_without(REVISED_TABLES, self._leader.lacking):
-                hint = f"upgrade or start {lacking} with this server's version to raise max_rows"
-                raise mismatch(found.spec, wanted, hint)
             if dropping := dropping_of(wanted):
                 require(FULL_TABLES, self._leader.lacking, 'when_full="drop"')
             if (max_rows := limits_of(wanted)) != limits_of(found.spec):
@@ -268,10 +249,6 @@ class Lifecycle:
 
             await self._leader.require_leadership().reconciler.everywhere(found.model, is_revised)
         return self._leader.describe(model=found.model).spec
-
-    def _storable(self, spec: ModelSpec) -> ModelSpec:
-        """Omit a history that an older node would forget, so that all replicas agree. The model then has no record."""
-        return replace(spec, history=None) if self._leader.lacking(HISTORY) and not spec.needs_history else spec
 
     def _with_same_tables(self, spec: ModelSpec) -> ModelId:
         """Return the model of this name if its tables differ from those of `spec` at most in their shifts, or 0."""
@@ -288,24 +265,22 @@ class Lifecycle:
         if not spec.tables:
             await self._memory.check(spec, self._machine.shards_for(spec, rule))
             return spec, ()
-        may_shift = not self._leader.lacking(SHIFTED_TABLES)
 
         def shifted(count: int) -> ModelSpec:
             if count == parts:
                 return spec
-            return with_shifts(spec, even_shifts(spec, count) if may_shift else [0] * len(spec.tables))
+            return with_shifts(spec, even_shifts(spec, count))
 
-        wanted = len(self._machine.groups) - 1 if self._leader.lacking(CHOSEN_GROUPS) else parts
-        return await self._memory.place_tables(spec, rule, wanted, shifted, copy_of=copy_of)
+        return await self._memory.place_tables(spec, rule, parts, shifted, copy_of=copy_of)
 
     def _rule(self, spec: ModelSpec) -> ShardingRule:
         """Choose between striped shards, which assign blocks to groups round-robin, and contiguous shards.
 
         Stripes are faster only if workers send gradients while the backward pass is still running. They do not affect
-        results, so a model is not rejected if some node is too old to support them. It gets contiguous shards instead.
+        results.
         """
         in_steps = spec.mode not in (Mode.ROUNDS, Mode.PUBLISHED)
-        return ShardingRule.STRIPES if in_steps and not self._leader.lacking(STRIPES) else ShardingRule.BY_BYTES
+        return ShardingRule.STRIPES if in_steps else ShardingRule.BY_BYTES
 
     def _check_all_nodes_know(self, spec: ModelSpec) -> None:
         """Raise `Refusal` if some node may lack a feature that the model needs.
@@ -314,16 +289,7 @@ class Lifecycle:
         it, and that server's state would diverge.
         """
         for name in needed(spec):
-            if lacking := nodes_without(name, self._leader.lacking):
-                raise Refusal(
-                    Reason.CONFLICT,
-                    f"model {spec.name!r} needs {name}, which {lacking} may lack: it runs an older version, or has "
-                    "not been reachable since this server started",
-                    condition=Condition.OLDER_SERVER,
-                    feature=name,
-                    field="spec",
-                    hint=f"upgrade or start {lacking} with this server's version, then create the model",
-                )
+            require(name, self._leader.lacking, f"model {spec.name!r}")
 
     async def _commit_spec(self, caller: SessionProof, command: CreateModel | LoadModel) -> CommandResult:
         try:
@@ -391,8 +357,6 @@ class Lifecycle:
         reconciler = self._leader.require_leadership().reconciler
         found = self._leader.describe(model=model)
         if not found.open:
-            if replaces:
-                require(NAMED_TABLES, self._leader.lacking, "changing a model")
             self._check_initialization_lease(found, caller, epoch)
             await self._refuse_incomplete(reconciler, found, epoch)
         command = ModelOpened(model, generation, epoch, replaces, view)
@@ -448,28 +412,13 @@ class Lifecycle:
             pass
         record = self._leader.describe(model=command.model)
         name = record.spec.name
-        knows_parts = not self._leader.lacking(PARTS)
-        told = replace(
-            command,
-            held=self._holds.held(record),
-            parts=command.parts if knows_parts else 0,
-            of_whole=knows_parts and whole_name(name) != name,
-        )
+        told = replace(command, held=self._holds.held(record), of_whole=whole_name(name) != name)
         await self._leader.commit_for(caller, told)
         return self._leader.describe(model=command.model)
 
     async def roll_back(self, caller: SessionProof, command: RollBack) -> ModelRecord:
         self._leader.require_leadership()
-        if command.discard and (nodes := nodes_without(DISCARD, self._leader.lacking)):
-            raise Refusal(
-                Reason.CONFLICT,
-                f"{nodes} may be unable to discard parts: it runs an older version, or has not been reachable since "
-                "this server started",
-                condition=Condition.OLDER_SERVER,
-                feature=DISCARD,
-            )
-        together = not self._leader.lacking(PARTS)
-        await self._leader.commit_for(caller, replace(command, together=together))
+        await self._leader.commit_for(caller, replace(command, together=True))
         return self._leader.describe(model=command.model)
 
     @staticmethod

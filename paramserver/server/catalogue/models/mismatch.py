@@ -11,7 +11,7 @@ from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics.tables.spec import TableSpec
 
 
-def mismatch(existing: ModelSpec, asked: ModelSpec, hint: str = "") -> Refusal:
+def mismatch(existing: ModelSpec, asked: ModelSpec) -> Refusal:
     """Return a `Refusal` that lists the differences between the two specs."""
     differences = [
         (field, _shown(here), _shown(there))
@@ -46,7 +46,7 @@ def mismatch(existing: ModelSpec, asked: ModelSpec, hint: str = "") -> Refusal:
         field=differences[0][0] if differences else "spec",
         expected=expected,
         received=received,
-        hint=hint or "open the model with its original spec, or use another name",
+        hint="open the model with its original spec, or use another name",
     )
 
 

@@ -104,14 +104,12 @@ class Administration:
         cluster: bytes,
         check_streams: CheckStreams = lambda *_: None,
         outdated_nodes: Callable[[], frozenset[NodeId]] = frozenset,
-        all_resume_drains: Callable[[], bool] = lambda: True,
     ) -> None:
         self._machine = machine
         self._node_client = node_client
         self._cluster = cluster
         self._check_streams = check_streams
         self._outdated_nodes = outdated_nodes
-        self._all_resume_drains = all_resume_drains
         self._regroups = 0
         """How many changes of voters this leader has attempted without a move."""
         self.mover = mover
@@ -150,7 +148,6 @@ class Administration:
         models = self._machine.models.values()
         reserved, stored = self._footprints.total(models), self._footprints.total(models, on_disk=True)
         survey = replace(survey, reserved=reserved, stored=stored, outdated=self._outdated_nodes())
-        survey = replace(survey, all_resume_drains=self._all_resume_drains())
         return self._machine.placement.with_moves_of(before), survey
 
     async def plan(self, request: AdminRequest, *, dry_run: bool = False) -> PlacementPlan:

@@ -33,8 +33,7 @@ class WaitingMove:
 def plan(placement: Placement, survey: Survey, numbers: Sequence[NodeId], *, may_start: bool = True) -> PlacementPlan:
     """Return the command that records the drains, and a forecast of their steps. Raises `Refusal`.
 
-    With `may_start`, the command includes the planner's first moves. A draining metadata leader gives up its leadership
-    at once, and a successor of 0.10.0 would finish only the recorded moves.
+    With `may_start`, the command includes the planner's first moves.
     """
     # A busy node can miss the survey. It counts for the forecast if any peer still hears it.
     surveyed, survey = survey, replace(survey, silent=(), up=survey.up.union(*survey.connected.values()))

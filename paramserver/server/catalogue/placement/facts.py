@@ -1,7 +1,7 @@
 """Defines what the leader of the metadata group (group 0) records about the cluster, for its successors and all nodes.
 
-A server of 0.9.0 ignores these records, and loses them in its snapshots. No state transition may therefore depend on
-them, and they do not change the version of the cluster directory. Each leader records again whatever is missing.
+A snapshot of release 0.9.0 lacks these records. No state transition may therefore depend on them, and they do not
+change the version of the cluster directory. Each leader records again whatever is missing.
 """
 
 from __future__ import annotations

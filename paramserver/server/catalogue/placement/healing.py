@@ -218,8 +218,6 @@ class Planner:
                     self._reasons = dict.fromkeys(leaving, self._why_no_target(observed)) | self._reasons
 
     def _drain_copies_left(self) -> int:
-        if not self._survey.all_resume_drains:  # An older leader finishes only the moves that are recorded.
-            return len(self._survey.groups)
         moves = [move for move in planning.continuing_moves(self._placement) if move.from_node in self._draining]
         return DRAIN_COPIES_MAX - sum(self._is_led(move.group) and move.to_node in self._survey.up for move in moves)
 

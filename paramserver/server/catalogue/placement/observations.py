@@ -97,8 +97,6 @@ class Survey:
     zones: Mapping[NodeId, str] = field(default_factory=dict)
     replicas: Mapping[tuple[GroupId, NodeId], ReplicaId] = field(default_factory=dict)
     """The replicas that the nodes store, including former members."""
-    older: frozenset[NodeId] = frozenset()
-    """The nodes that run a release without support for rebalancing."""
     reserved: Mapping[GroupId, int] = field(default_factory=dict)
     """The bytes of memory that one replica of each group needs, according to the models' specs."""
     volumes: Mapping[NodeId, int] = field(default_factory=dict)
@@ -125,8 +123,6 @@ class Survey:
     """The servers of this cluster that wait at a node's address, with its number and a new data directory."""
     outdated: frozenset[NodeId] = frozenset()
     """The nodes without replicas that lack a feature which the cluster may use."""
-    all_resume_drains: bool = True
-    """Whether every node would continue a recorded drain as the metadata group's leader. Those before 0.11.0 do not."""
     foundings: Mapping[NodeId, Founding] = field(default_factory=dict)
     """The cluster's random id as each node knows it."""
     last_known: Mapping[GroupId, tuple[NodeId, ...]] = field(default_factory=dict)

@@ -109,13 +109,6 @@ def _rounds(
 
 
 def _check_nodes(placement: Placement, survey: Survey, hosts: Mapping[NodeId, NodeCapacity]) -> None:
-    if survey.older:
-        raise Refusal(
-            Reason.CONFLICT,
-            f"the server on {nodes_of(sorted(survey.older))} is an older version, which cannot rebalance",
-            condition=Condition.OLDER_SERVER,
-            hint="upgrade all servers first; until then, use paramserver group move or drain one node at a time",
-        )
     staying = [node for node, host in hosts.items() if not host.leaving]
     down = sorted(nodes_that_matter(staying, survey.up, planning.hosted(placement, survey)) - survey.up)
     if down:

@@ -23,9 +23,6 @@ LONG_MAINTENANCE_S = 24 * 3600
 class Witness(Protocol):
     """What this server knows at first hand."""
 
-    def records_facts(self) -> bool:
-        """Return whether every node with replicas understands the facts."""
-
     def reported_features(self, node: NodeRecord) -> frozenset[str]:
         """Return the features to record for this data directory, or the empty set to keep the record."""
 
@@ -55,8 +52,7 @@ class Registrar:
 
     async def run(self) -> None:
         while True:
-            if self._witness.records_facts():
-                await self._record()
+            await self._record()
             await asyncio.sleep(CHECK_S)
 
     def alarms(self) -> list[str]:

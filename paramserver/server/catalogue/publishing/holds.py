@@ -7,12 +7,10 @@ command that publishes a version. Readers request their holds repeatedly, so a n
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 
-from paramserver.consensus.core.interface import NodeId
 from paramserver.model.versions import needed_together
 from paramserver.server.catalogue.state import ModelId, ModelRecord
-from paramserver.server.features import CUT
 
 HOLD_MS = 2000
 """A reader reports which published version it is pulling. The version is kept for this long after the last such report.
@@ -22,11 +20,10 @@ HELD_MAX = 4
 
 
 class Holds:
-    """The holds that this node knows. `lacking` returns the nodes that may not support the named feature."""
+    """The holds that this node knows."""
 
-    def __init__(self, now_ms: Callable[[], int], lacking: Callable[[str], Sequence[NodeId]]) -> None:
+    def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
-        self._lacking = lacking
         self._until_ms: dict[ModelId, int] = {}
         """The time at which each hold ends, by the id of the held weights."""
         self._for_backup: set[ModelId] = set()
@@ -56,13 +53,6 @@ class Holds:
         Weights that a backup needs come first, followed by the oldest weights that readers are pulling.
         """
         self._until_ms = {one: until for one, until in self._until_ms.items() if until > self._now_ms()}
-        # Older servers ignore deltas in this list, so they would drop a delta that newer servers keep. All replicas
-        # must keep the same versions, so deltas are listed only if no node is that old.
-        lists_deltas = not self._lacking(CUT)
-        candidates = []
-        for version in model.published:
-            candidates.append(version.weights)
-            if lists_deltas:
-                candidates.append(version.delta)
+        candidates = [one for version in model.published for one in (version.weights, version.delta)]
         held = sorted((one for one in candidates if one in self._until_ms), key=lambda one: one not in self._for_backup)
         return b"".join(one.to_bytes(8, "little") for one in held[:HELD_MAX])

@@ -17,7 +17,6 @@ import logging
 from dataclasses import replace
 from typing import Protocol
 
-from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.model.spec import WEIGHT_MAX, Mode
@@ -27,7 +26,6 @@ from paramserver.server.catalogue.rounds.readiness import RosterProgress, RoundR
 from paramserver.server.catalogue.rounds.rosters import next_round, stands_still
 from paramserver.server.catalogue.sessions import CommandResult, SessionProof
 from paramserver.server.catalogue.state import Member, ModelId, ModelRecord, RoundRecord
-from paramserver.server.features import GROUPS, nodes_without
 from paramserver.server.shard.machine.commands import HoldShard, SetView
 from paramserver.wire.block_runs import blocks_in, runs_of
 
@@ -98,16 +96,6 @@ class RoundCoordinator:
         reconciler = self._leader.require_leadership().reconciler
         found = self._leader.describe(model=model)
         self._check(found, generation, round_, member)
-        if not member.weight and (lacking := nodes_without(GROUPS, self._leader.lacking)):
-            cause = f"a member cannot be excluded from a round while {lacking} runs an older version"
-            raise Refusal(
-                Reason.CONFLICT,
-                cause,
-                condition=Condition.OLDER_SERVER,
-                feature=GROUPS,
-                field="weight",
-                hint="upgrade all servers",
-            )
         self._leader.renew(caller, model, member.rank, member.lease_epoch, 0)
         self._readiness.ready(found, round_, member, self._leader.now_ms(), local_ms)
         if self._task is None:

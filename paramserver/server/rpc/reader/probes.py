@@ -33,7 +33,7 @@ from paramserver.wire.quorum_read import NO_REPORT, ReplicaReport, required_inde
 TIMEOUT_S = 0.1
 """How long a probe may take before its reads use the read index."""
 SILENT_S = 5.0
-"""How long a peer gets no probe after it has failed to respond, for example because it runs an older release."""
+"""How long a peer gets no probe after it has failed to respond."""
 PAUSE_S = 0.5
 """How long a group uses the read index after a probe has not confirmed it."""
 _GROUP = struct.Struct("<Q")

@@ -1,6 +1,6 @@
 """Fetches the pieces of a read from the data groups, at one version unless the model is asynchronous.
 
-Another node gets each piece as a `Lookup` or a `Pull` with one frame, so it may run an older release.
+Another node gets each piece as a `Lookup` or a `Pull` with one frame.
 """
 
 from __future__ import annotations

@@ -12,14 +12,13 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from paramserver.common.checksum import crc32c
-from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal, disk_full, invalid
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.runtime.interface import Committed, Outcome, Refused
 from paramserver.model.grouped_update import is_per_tensor
 from paramserver.numerics.codecs import check_size, decode
 from paramserver.numerics.types import FLOAT
-from paramserver.server.features import OMITTED, OVERFLOWED, UNFINISHED, nodes_without, older_server, require
+from paramserver.server.features import OMITTED, require
 from paramserver.server.shard.leader.open_sum import SumCommand
 from paramserver.server.shard.leader.proposer import SUM_THREAD, ShardProposer
 from paramserver.server.shard.leader.streams import InitialStream, StreamState
@@ -27,7 +26,7 @@ from paramserver.server.shard.machine.commands import InitialBlock, encode_initi
 from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.results import Rejected, RejectReason, Stored
 from paramserver.server.shard.machine.state import Shard
-from paramserver.wire.frames import NEXT_WEIGHTS_PART, BlockFrame, BlockStatus, PushFrame, PushKind
+from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame, PushKind
 
 
 class Initialization:
@@ -67,11 +66,10 @@ class Initialization:
         stream.pending = None
         stream.in_flight += 1
         self._leader.effects.post(admitted)
-        older_nodes = nodes_without(OVERFLOWED, self._lacking) if info.create.loaded is not None else ""
         self._leader.effects.post(
             self._leader.run,
             SUM_THREAD,
-            lambda: _encode(info, stream.hello.initialization_epoch, frame, older_nodes),
+            lambda: _encode(info, stream.hello.initialization_epoch, frame),
             lambda made: self._encoded(frame, made, self._bytes_of(info, frame)),
         )
 
@@ -91,15 +89,6 @@ class Initialization:
             raise invalid("part", expected, problem)
         if frame.scalars and is_per_tensor(info.layout, frame.block, len(frame.scalars)):
             require(OMITTED, self._lacking, "a checkpoint whose pushes have omitted tensors")
-        if frame.part == NEXT_WEIGHTS_PART and (nodes := nodes_without(UNFINISHED, self._lacking)):
-            raise Refusal(
-                Reason.CONFLICT,
-                f"the checkpoint contains an unfinished step, which {nodes} may be unable to load: it runs an older "
-                "version, or has not been reachable since this server started",
-                condition=Condition.OLDER_SERVER,
-                feature=UNFINISHED,
-                hint=f"start {nodes} with the version of this server",
-            )
         check_size(frame.codec, len(frame.payload), info.layout.block_elements(frame.block))
 
     def _encoded(self, frame: PushFrame, made: SumCommand | Refusal, size: int) -> None:
@@ -165,8 +154,8 @@ def already_open(model: int) -> Refusal:
     )
 
 
-def _encode(info: ShardInfo, epoch: int, frame: PushFrame, older_nodes: str) -> SumCommand | Refusal:
-    """Validate the values and build their command, on the sum thread. `older_nodes` would reject an overflow."""
+def _encode(info: ShardInfo, epoch: int, frame: PushFrame) -> SumCommand | Refusal:
+    """Validate the values and build their command, on the sum thread."""
     if (found := crc32c(frame.payload)) != frame.crc:
         return Refusal(
             Reason.CHECKSUM,
@@ -184,8 +173,6 @@ def _encode(info: ShardInfo, epoch: int, frame: PushFrame, older_nodes: str) -> 
         received = f"{values[first]} in tensor {tensor!r} element {place}"
         if not info.may_have_overflowed(frame.part, frame.scalars):
             return invalid("initial values", "finite numbers", received, reason=Reason.NON_FINITE)
-        if older_nodes:
-            return older_server(OVERFLOWED, older_nodes, f"loading {received}")
     command = InitialBlock(
         model=info.create.model,
         generation=info.create.generation,

@@ -7,9 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal, invalid
-from paramserver.server.features import STRIPES, nodes_without
 from paramserver.server.shard.leader.aggregation import GradientAggregator, outlives_views
 from paramserver.server.shard.leader.initialization import Initialization, already_open, stream_open
 from paramserver.server.shard.leader.proposer import AggregatorHost
@@ -112,8 +110,6 @@ class StreamRegistry:
             raise invalid("hello.rank", f"0 to {ranks - 1}", hello.rank)
         if not info.is_open:
             raise not_open(hello.model)
-        if hello.want_sums and not info.create.stride:
-            self._check_all_return_sums()
         view = info.view
         if hello.view > view.number:
             return False
@@ -135,17 +131,6 @@ class StreamRegistry:
         if hello.view < view.number and not outlives_views(hello, info):
             raise view_changed(view.number)
         return True
-
-    def _check_all_return_sums(self) -> None:
-        if nodes := nodes_without(STRIPES, self._leader.lacking):
-            raise Refusal(
-                Reason.CONFLICT,
-                f"local_update=True needs support on every node, and {nodes} may run an older version",
-                condition=Condition.OLDER_SERVER,
-                feature=STRIPES,
-                field="hello.want_sums",
-                hint=f"upgrade or start {nodes} with this server's version, or pass local_update=False",
-            )
 
     def _info(self, hello: Hello) -> ShardInfo:
         aggregator = self._aggregators.get(hello.model)

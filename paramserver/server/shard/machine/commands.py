@@ -242,7 +242,7 @@ class LoadRows:
 class ReviseTables:
     """Upgrades a model's embedding tables (T5 revised-together).
 
-    The tables switch to the revised update rules, which `features.REVISED_TABLES` describes. `max_rows` has one row
+    The tables switch to the revised update rules, which docs/internals/tables.md describes. `max_rows` has one row
     limit per table. A table whose current limit is lower gets the new limit.
     """
 

@@ -70,7 +70,6 @@ class FakeCluster:
         self.volumes: dict[int, int] = {}
         self.full: set[int] = set()
         self.unfit: set[int] = set()
-        self.older: set[int] = set()
         self.directory_versions: dict[bytes, int] = {}
         self.calls = 0
         self.before: Callable[[str], None] = lambda what: None
@@ -125,7 +124,6 @@ class FakeCluster:
             unfit=up & (self.full | self.unfit),
             successors={node.node: self._unregistered(node.node) for node in known if self._is_succeeded(node)},
             initial_sizes=self._initial_sizes,
-            older=up & self.older,
         )
 
     async def observe_group(self, group: int) -> ObservedGroup:

@@ -261,12 +261,6 @@ def test_the_next_leader_continues_a_drain():
     assert holders(cluster) == {1, 2, 4}
 
 
-def test_all_moves_start_at_once_while_an_older_server_could_become_the_leader():
-    _, admin = cluster_of(3, (4,), groups=12)
-    placement, survey = asyncio.run(admin.observe())
-    assert len(draining.plan(placement, replace(survey, all_resume_drains=False), [3]).reshape.moves) == 13
-
-
 def test_a_node_in_maintenance_is_the_last_resort():
     for spares, target in (((4, 5), 5), ((4,), 4)):
         cluster, admin = cluster_of(3, spares)

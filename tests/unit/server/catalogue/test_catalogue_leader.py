@@ -12,6 +12,7 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.runtime.interface import Outcome, Refused, Unknown
 from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import Sgd, adamw
+from paramserver.server import features
 from paramserver.server.catalogue.leader import SessionProof
 from paramserver.server.catalogue.reconciler import ShardReply
 from paramserver.server.catalogue.state import NodeRecord
@@ -34,10 +35,11 @@ def test_create_returns_when_every_group_has_the_shard_and_the_first_view() -> N
     run(scenario)
 
 
-def test_model_with_new_optimizer_is_rejected_until_nodes_upgrade() -> None:
+def test_model_with_new_optimizer_is_rejected_until_nodes_upgrade(monkeypatch) -> None:
     """While two nodes lack AdamW, creating or loading an AdamW model fails and names them. SGD models and existing
-    models still work.
+    models still work. AdamW stands for an optimizer that the previous release lacks.
     """
+    monkeypatch.setattr(features, "KNOWN_TO_ALL", features.KNOWN_TO_ALL - {"adamw"})
 
     async def scenario(world: World) -> None:
         new = replace(SPEC, name="new", optimizer=adamw())

@@ -180,20 +180,6 @@ async def test_bad_requests_change_nothing(locks: LockClient) -> None:
 
 
 @with_lock_client
-async def test_only_first_use_requires_all_nodes_to_support_locks(locks: LockClient) -> None:
-    """Locks and barriers are rejected while node 3 may run an older release. After the first lock, that check is
-    skipped.
-    """
-    locks.world.older = [3]
-    for call in (locks.acquire(), locks.arrive("p"), locks.service.raise_tokens(7)):
-        assert "node 3 may run an older version" in (await rejection_of(call)).message
-    locks.world.older = []
-    await locks.acquire()
-    locks.world.older = [3]  # Node 3 is down, and this server has restarted.
-    assert await locks.acquire() == FIRST + 1
-
-
-@with_lock_client
 async def test_tokens_ignore_the_clock_after_the_first_and_never_fall(locks: LockClient) -> None:
     """Clock jumps do not affect later tokens. `raise_tokens` can raise the counter but cannot lower it."""
     await locks.acquire()

@@ -11,7 +11,6 @@ from paramserver.net.access import Access
 from paramserver.server.catalogue.commands import OpenCluster, RegisterNode
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.state import NodeRecord
-from paramserver.server.features import CLOSED_CLUSTERS, STARTS_OPEN
 from tests.unit import skipping
 from tests.unit.server.catalogue.leader_helpers import World
 from tests.unit.server.catalogue.logs import after, in_current_format, snapshot_of
@@ -53,7 +52,7 @@ def test_a_leader_serves_no_call_until_it_has_closed_the_cluster():
 
     async def main():
         world = World()
-        world.leader.opening._lacking = lambda name: [2] if name == STARTS_OPEN else []
+        world.leader.opening._starts_closed = lambda: True
 
         async def busy(_payload):
             return Refused(1, 1, busy=True)
@@ -73,9 +72,3 @@ def test_a_leader_serves_no_call_until_it_has_closed_the_cluster():
         world.leader.deposed(2)
 
     skipping.run(main())
-
-
-def test_an_older_peer_does_not_close_a_new_cluster():
-    world = World()
-    world.leader.opening._lacking = lambda name: [2] if name in (STARTS_OPEN, CLOSED_CLUSTERS) else []
-    assert not world.leader.opening.is_closed

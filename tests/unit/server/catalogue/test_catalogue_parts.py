@@ -5,6 +5,7 @@ The parts roll back together, and are retained as long as the combined version i
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -103,14 +104,17 @@ def test_combined_version_requires_and_retains_all_its_parts() -> None:
     run(scenario)
 
 
-def test_parts_roll_back_separately_while_an_older_server_runs() -> None:
-    """Node 2 runs an older release, and one of two parts rolls back to version 1. The other part and the combined
+def test_an_old_log_entry_rolls_back_only_its_own_part(monkeypatch) -> None:
+    """The entry lacks `together`, and one of two parts rolls back to version 1. The other part and the combined
     model keep both versions.
     """
 
     async def scenario(world: World) -> None:
         publishers = await PartPublishers(world).started(1, 2)
-        world.older = [2]
+        commit = world.leader.commit_for
+        monkeypatch.setattr(
+            world.leader, "commit_for", lambda caller, one: commit(caller, replace(one, together=False))
+        )
         await publishers.parts[1].roll_back(1)
         assert publishers.versions() == [[(1, 1), (1, 2)], [(1, 1), (1, 2)], [(2, 1)]]
 
@@ -153,20 +157,5 @@ def test_parts_that_readers_cannot_see_are_discarded(visible: tuple[int, ...]) -
         assert (await rejection_of(discard(second))).reason is Reason.STALE_LEASE
         assert (await second.started()).model.rollbacks == 0
         await publishers.publish(2)
-
-    run(scenario)
-
-
-def test_nothing_is_discarded_while_an_older_server_runs() -> None:
-    """One part is a version ahead while node 2 runs an older release. A discard request is rejected with the node's
-    number, and the version remains.
-    """
-
-    async def scenario(world: World) -> None:
-        publishers = await PartPublishers(world).started(1)
-        await publishers.parts[1].publish(2)
-        world.older = [2]
-        assert "node 2 may be unable to discard parts" in (await rejection_of(discard(publishers.parts[0]))).message
-        assert publishers.parts[1].versions() == [(1, 1), (1, 2)]
 
     run(scenario)

@@ -266,15 +266,6 @@ def test_reader_wait_ends_on_timeout_new_version_or_leader_change() -> None:
     run(scenario)
 
 
-def test_publishing_is_rejected_while_an_older_server_runs() -> None:
-    async def scenario(world: World) -> None:
-        world.older = [2]
-        refusal = await rejection_of(Publishing(world, world.session).started())
-        assert "needs published, which node 2 may lack: " in refusal.message
-
-    run(scenario)
-
-
 def test_retention_obeys_limits_and_keeps_newest_version_readable() -> None:
     """Count and size limits evict old versions, but never data that the newest one needs (P4 bounded-versions). In
     the results, "w" marks full weights and "d" a delta.

@@ -168,14 +168,12 @@ def test_a_dead_spare_does_not_block_a_rebalance():
     assert replica_counts(cluster)[4] >= 4
 
 
-def test_too_few_zones_or_nodes_and_older_servers_are_rejected():
+def test_too_few_zones_or_nodes_are_rejected():
     """Each impossible rebalance fails with its own reason. `allow_shared_zones` overrides the zone check."""
     cluster = cluster_of(3, added=(4,))
     assert "leaves only 2 running nodes: add a node first" in rejected(cluster, Rebalance((3, 4)))
     assert "node 9 does not exist" in rejected(cluster, Rebalance((9,)))
-    cluster.older = {2}
-    assert "node 2 is an older version" in rejected(cluster, Rebalance())
-    cluster.older, cluster.zones = set(), {1: "a", 2: "a", 3: "a", 4: "b"}
+    cluster.zones = {1: "a", 2: "a", 3: "a", 4: "b"}
     assert "too few zones: a group needs 3" in rejected(cluster, Rebalance())
     assert finish(cluster, Rebalance(allow_shared_zones=True))
     assert all(4 in cluster.nodes_of(group) for group in cluster.groups)

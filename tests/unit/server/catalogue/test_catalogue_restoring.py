@@ -65,19 +65,13 @@ def test_unsafe_token_restore_is_rejected() -> None:
     run(scenario)
 
 
-def test_history_restore_rejects_older_nodes_and_invalid_input() -> None:
-    """The restore fails while a node may run an older release, for a model without rounds, and for an out-of-range
-    view number.
-    """
+def test_history_restore_rejects_invalid_input() -> None:
+    """The restore fails for a model without rounds, and for an out-of-range view number."""
 
     async def scenario(world: World) -> None:
         service = BackupService(world.leader, world.machine, secured=False)
         model = await world.opened()
         history = pb.RestoreHistory(model=model.model, generation=1, rounds=[pb.RoundRecord(round=0, view=2)])
-        world.older = [2]
-        older = await rejection_of(service.restore(pb.RestoreRequest(history=history)))
-        assert older.message.startswith("an older version may be running on node 2:")
-        world.older = []
         fixed = await rejection_of(service.restore(pb.RestoreRequest(history=history)))
         assert fixed.reason is Reason.CONFLICT
         history.rounds[0].view = 2**63

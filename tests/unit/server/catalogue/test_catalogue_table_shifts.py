@@ -5,7 +5,6 @@ import pytest
 import paramserver
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.server.catalogue.models.table_shifts import even_shifts, with_shifts
-from paramserver.server.features import SHIFTED_TABLES, needed
 
 CRITEO = (1460, 583, 10131227, 2202608, 305, 24, 12517, 633, 3, 93145, 5683, 8351593, 3194, 27, 14992, 5461306, 10,
           5652, 2173, 4, 7046547, 18, 15, 286181, 105, 142572)  # fmt: skip
@@ -36,7 +35,7 @@ def test_small_tables_spread_evenly(sizes, parts, limit):
     spec = spec_of(sizes)
     shifted = with_shifts(spec, even_shifts(spec, parts))
     assert busiest_over_mean(shifted, parts) <= limit < 1.7 < busiest_over_mean(spec, parts)
-    assert (shifted, SHIFTED_TABLES in needed(shifted)) == (spec, True)
+    assert shifted == spec
     for table in shifted.tables:
         assert sorted(bucket for part in range(parts) for bucket in table.part(part, parts)) == [*range(table.buckets)]
 

@@ -17,7 +17,7 @@ NODES = (1, 2, 3, 4)
 class Mesh:
     """Four nodes. `cut` holds the broken links, and `closed` those on which only calls fail."""
 
-    def __init__(self, cut=(), closed=(), older=()):
+    def __init__(self, cut=(), closed=()):
         self.cut, self.closed, self.calls, self.error = set(cut), set(closed), [], None
         addresses = {node: str(node) for node in NODES}
         self.relays = {
@@ -26,7 +26,6 @@ class Mesh:
                 End(self, node),
                 b"c",
                 lambda node=node: {other for other in NODES if other != node and (node, other) not in self.cut},
-                lambda: older,
             )
             for node in NODES
         }
@@ -80,13 +79,10 @@ def test_a_closed_port_is_avoided_for_a_while():
     skipping.run(scenario())
 
 
-@pytest.mark.parametrize(
-    ("mesh", "attempts"), [({"cut": [(1, 2), (3, 2)]}, 4), ({"cut": [(1, 2)], "older": [3]}, 2)], ids=["cut", "older"]
-)
-def test_a_useless_relay_is_passed_over(mesh, attempts):
+def test_a_useless_relay_is_passed_over():
     async def scenario():
-        found = Mesh(**mesh)
-        assert [await found.reaches() for _ in range(attempts)] == [False] * (attempts - 1) + [True]
+        found = Mesh(cut=[(1, 2), (3, 2)])
+        assert [await found.reaches() for _ in range(4)] == [False, False, False, True]
         assert found.calls == [(1, 4), (4, 2)]
 
     skipping.run(scenario())

@@ -181,8 +181,7 @@ class Node:
         self.reports: list[tuple[int, bytes]] = []
         self.distrusted: list[str] = []
         self.holds: list[bool] = []
-        self.all_compare_crcs = False
-        self.machine = ShardMachine(GROUP, all_compare_crcs=lambda: self.all_compare_crcs)
+        self.machine = ShardMachine(GROUP)
         handle: Any = self
         self.leader = ShardLeader(
             machine=self.machine,

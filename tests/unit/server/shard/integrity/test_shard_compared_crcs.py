@@ -14,13 +14,14 @@ from paramserver.wire.frames import PushKind
 from tests.unit.server.shard.kit import GROUP, MODEL, flip
 from tests.unit.server.shard.replicas import Replicas
 
+pytestmark = pytest.mark.usefixtures("scheduled_hashing")
 IDLE_MS = 100 * (IDLE_TICKS + 1)
 
 
-def trained(steps=1, count=3, *, crcs=True):
+def trained(steps=1, count=3, *, hashes_all=False):
     replicas = Replicas(count, optimizer=momentum(0.1, 0.9))
     for node in replicas.nodes.values():
-        node.all_compare_crcs = crcs
+        shard(node).returns_digests = hashes_all
     for step in range(steps):
         replicas.step(step)
         replicas.exchange_digests()
@@ -93,12 +94,12 @@ def test_a_single_idle_replica_finds_its_own_corruption():
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_replicas_that_learn_of_an_upgrade_at_different_times_raise_no_alarm(seed):
+def test_replicas_that_hash_different_versions_raise_no_alarm(seed):
     """At random moments, replicas also hash a block for a status, are rebuilt, or are idle."""
     source, replicas = random.Random(seed), trained(0)
     for step in range(40):
         node = replicas[source.randint(1, 3)]
-        node.all_compare_crcs = source.random() < 0.7
+        shard(node).returns_digests = source.random() < 0.3
         shard(node).hashed(source.randrange(3))
         replicas.step(step)
         if source.random() < 0.1:
@@ -109,7 +110,7 @@ def test_replicas_that_learn_of_an_upgrade_at_different_times_raise_no_alarm(see
 
 
 def released_digests():
-    return [block.digests[-1] for block in shard(trained(2, crcs=False)[1]).block_versions]
+    return [block.digests[-1] for block in shard(trained(2, hashes_all=True)[1]).block_versions]
 
 
 def test_a_snapshot_has_the_digests_that_earlier_releases_verify():

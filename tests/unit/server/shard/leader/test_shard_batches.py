@@ -12,7 +12,6 @@ import pytest
 import paramserver
 from paramserver.admin.rescue_replay import Limit, Push, ReplayedGroup
 from paramserver.common.checksum import crc32c
-from paramserver.common.errors import Reason
 from paramserver.model.plan import StepPlan, encode_plan
 from paramserver.model.spec import Mode
 from paramserver.numerics.optimizers import adam
@@ -141,9 +140,10 @@ def test_the_stored_bundle_is_applied_and_matches_the_encoding():
     assert (shard.block_versions[0].clocks, shard.values.newest(POSITION_KEY, 2, 0).value) == ((0, 0, 1, 0), b"after 0")
 
 
+@pytest.mark.usefixtures("scheduled_hashing")
 def test_batches_of_any_size_do_not_evade_the_digests():
     """No batch ends at a version that is due, because each has as many pushes as there are versions per digest."""
-    machine = ShardMachine(kit.GROUP, all_compare_crcs=lambda: True)
+    machine = ShardMachine(kit.GROUP)
     for command in (*kit.opening_commands(ASP), push(0, 0)):
         machine.apply(kit.as_entry(command))
     (result,) = each(machine.apply(kit.as_entry(encode_batch([push(1, step) for step in range(HASHED_EVERY)]))))
@@ -232,13 +232,6 @@ def test_a_rejected_push_does_not_affect_those_that_wait_with_it():
     assert node.machine.shards[kit.MODEL].block_versions[0].clocks == (1, 1, 0, 1)
 
 
-def test_pushes_get_an_entry_each_while_a_node_lacks_batches():
-    node, _ = pushing_ranks()
-    node.leader.lacking = lambda _: [3]
-    commit(node)
-    assert pending_pushes(node) == [1, 1, 1]
-
-
 def bundling_rank(**last):
     """Return a leader, and a rank that has sent two blocks and a position as a bundle."""
     node, spec = kit.started(ranks=RANKS, blocks=2, mode=Mode.ASP)
@@ -269,14 +262,6 @@ def test_no_part_of_a_rejected_bundle_is_logged(fault):
     shard = node.machine.shards[kit.MODEL]
     assert rank.replies.refusal is not None
     assert (shard.highest_version, shard.values.records, node.leader.sum_window.bytes) == (0, (), 0)
-
-
-def test_no_bundle_is_logged_while_a_node_lacks_bundles():
-    node, rank = bundling_rank()
-    node.settle()
-    node.leader.lacking = lambda _: [3]
-    rank.push(1, 0, position=b"later")
-    assert (pending_pushes(node), rank.replies.refusal.reason) == ([], Reason.NOT_READY)
 
 
 def leader_of_a_table():

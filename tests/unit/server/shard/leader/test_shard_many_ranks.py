@@ -9,7 +9,6 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.model.plan import StepPlan, encode_plan
 from paramserver.model.spec import Mode
 from paramserver.numerics.optimizers import sgd
-from paramserver.server.features import MANY_RANKS, needed
 from paramserver.server.shard.leader.releases import Releases
 from paramserver.server.shard.machine.commands import SetView, decode, encode
 from paramserver.server.shard.machine.rank_values import NO_VALUES, AddGathered, ValuesRejected
@@ -90,10 +89,6 @@ def test_stored_commands_of_many_ranks_are_applied():
     shard = kit.machine_with(commands).shards[MODEL]
     assert shard.block_versions[0].clocks == (0,) * 69 + (1,)
     assert shard.values.gathered[0, "k"].complete
-
-
-def test_only_more_than_64_ranks_need_the_feature():
-    assert [MANY_RANKS in needed(kit.model_spec(ranks=ranks)) for ranks in (64, 65)] == [False, True]
 
 
 def test_gather_value_size_is_limited_to_fit_one_message():

@@ -188,22 +188,6 @@ def test_partly_applied_step_is_loaded_despite_repeated_commands() -> None:
         assert left == right
 
 
-def test_an_unfinished_step_is_rejected_until_every_node_can_load_it() -> None:
-    """A load sends the weights of an unfinished step, which node 3 does not support. The CONFLICT error names that
-    node.
-    """
-    spec = model_spec(optimizer=sgd(0.5))
-    node = Node(Log())
-    applied(node.machine, load_command(spec, STEPS))
-    node.leader.leading(1)
-    node.leader.lacking = lambda _: (3,)
-    replies = Replies()
-    stream = node.leader.open_initialization(replace(hello(0), initialization_epoch=EPOCH), replies)
-    stream.offer(PushFrame(block=0, step=0, kind=PushKind.INITIAL, part=NEXT_WEIGHTS_PART), lambda: None)
-    assert replies.refusal.reason is Reason.CONFLICT
-    assert "node 3" in replies.refusal.message
-
-
 def test_invalid_checkpoint_parts_are_rejected() -> None:
     """The shard rejects a slot before its weights, an unknown slot, missing scalars, and a mix of checkpoint and
     ordinary initial values.
