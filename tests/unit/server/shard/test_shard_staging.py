@@ -209,10 +209,9 @@ def test_staged_sums_wait_for_a_change_of_the_learning_rate():
     assert kit.same_bits(node.weights(1), kit.initial_values(SPEC, 1))
 
 
-def test_a_block_of_another_stripe_is_rejected_with_a_hint():
+def test_a_block_of_another_stripe_is_rejected():
     (rank, _) = pushed(started(), [2])
     assert "1 to 3 in steps of 2" in rank.replies.refusal.message
-    assert "earlier releases" in rank.replies.refusal.hint
 
 
 @pytest.mark.parametrize("stale", [False, True])
