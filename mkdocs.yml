@@ -138,7 +138,6 @@ nav:
       - operate/backup.md
       - operate/disks.md
       - operate/upgrade.md
-      - operate/older-releases.md
       - operate/troubleshooting.md
   - Benchmarks:
       - benchmarks.md

@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: c90cf371d5cab38ab7217322414825cf3e0e0380ccda1d8e82ffd23bcf22e8d9
+# chart: 181db80d04521bb71473c59d2d55e14094a6f1272331cf4e98204b1a4f971f6f
 ---
 # Source: paramserver/templates/disruption.yaml
 # A Raft group of three replicas survives the loss of one server, but not of two.

@@ -52,7 +52,7 @@ KNOWN_TO_ALL = frozenset(
 
 
 def is_supported(features: Collection[str]) -> bool:
-    """Return whether a node with these features runs at least the minimum version, which is the previous release."""
+    """Return whether a node with these features runs at least the minimum version (I14 minimum-version)."""
     return RELEASE in features or previous_release.FEATURES.issubset(features)
 
 

@@ -305,7 +305,7 @@ def test_an_upgrade_from_pod_names_during_training(node, expected):
     with Namespace(node, "dns-1") as space:
         release = upgraded_during_training(space, "--set", "stableAddresses=false")
         assert release.addresses().startswith("paramserver-1.paramserver.dns-1.svc:7101,")
-        release.follow("operate/older-releases.md", "Switch to stable addresses")
+        release.follow("operate/deploy.md", "Switch to stable addresses")
         release.await_servers()
         assert release.addresses().startswith("paramserver-1.dns-1.svc:7101,")
         release.await_training()
