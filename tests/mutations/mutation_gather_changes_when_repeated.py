@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.server.rpc.rank_values import RankValuesService
+from paramserver.server.rpc.rank_values import RankValuesService, commit
 from paramserver.server.shard.machine.rank_values import AddGathered, RankValues
 from paramserver.wire.messages import read
 
@@ -21,7 +21,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
 
     async def always_adds(self: RankValuesService, request: Any, context: Any) -> Any:
         command = read(AddGathered, request.add)
-        await self._commit(self._leader_for(request.cluster, request.group, command.model), command)
+        await commit(self._leader_for(request.cluster, request.group, command.model), command)
         return await gather(self, request, context)
 
     def last_value(self: RankValues, command: AddGathered, members: int, version: int) -> RankValues:
