@@ -583,7 +583,7 @@ class HeartbeatResponse(google.protobuf.message.Message):
     match_index: builtins.int
     forgetful: builtins.bool
     unapplied: builtins.int
-    """The number of entries up to match_index that the sender has not applied yet. Older servers send 0."""
+    """The number of entries up to match_index that the sender has not applied yet."""
     def __init__(
         self,
         *,
@@ -812,7 +812,7 @@ class NodeHeartbeatAnswer(google.protobuf.message.Message):
 
     @property
     def confirmed(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
-        """The leaderships that the sender's replicas follow. Releases before 0.8.0 send none."""
+        """The leaderships that the sender's replicas follow."""
 
     def __init__(
         self,

@@ -301,7 +301,7 @@ class ErrorDetail(google.protobuf.message.Message):
     epoch: builtins.int
     rank: builtins.int
     holder_name: builtins.str
-    """With RANK_TAKEN, the name of the session that `holder` describes. Since 0.9.0."""
+    """With RANK_TAKEN, the name of the session that `holder` describes."""
     condition: builtins.str
     """A name such as PINNED that narrows the reason, or empty. common/conditions.py lists all names. Servers before 0.11.0
     leave the field unset.
@@ -309,7 +309,7 @@ class ErrorDetail(google.protobuf.message.Message):
     feature: builtins.str
     """With the condition OLDER_SERVER, the missing feature if it has a name."""
     applied: builtins.int
-    """With UNCONFIRMED, the last log entry that the replica has applied. Since 0.12.0."""
+    """With UNCONFIRMED, the last log entry that the replica has applied."""
     def __init__(
         self,
         *,
@@ -758,7 +758,7 @@ class ModelDescription(google.protobuf.message.Message):
     """In a response to DescribeModel, whether the next generation is being loaded."""
     origin: builtins.int
     """If a change or a division created this model, the ID of the oldest model from which it descends by such steps alone.
-    It is 0 after a load of a checkpoint, and from servers before 0.12.0.
+    It is 0 after a load of a checkpoint.
     """
     @property
     def spec(self) -> global___ModelSpec: ...
@@ -940,7 +940,7 @@ global___NodeFacts = NodeFacts
 
 @typing.final
 class ClusterFacts(google.protobuf.message.Message):
-    """The facts that the leader of group 0 records and sends to every node. Releases before 0.10.0 ignore them."""
+    """The facts that the leader of group 0 records and sends to every node."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -1186,7 +1186,7 @@ class DescribeModelRequest(google.protobuf.message.Message):
     """With `wait_ms`, the server waits up to that long for a published version above (epoch, version). `hold` means that
     the caller is reading these published weights, or the newest version of the named model. The server then retains them
     for two more seconds.
-    With `unconfirmed`, any replica of group 0 responds from its own state, which may be old. Servers before 0.12.0 ignore it.
+    With `unconfirmed`, any replica of group 0 responds from its own state, which may be old.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -1540,7 +1540,7 @@ class ClaimRankResponse(google.protobuf.message.Message):
     """The lowest version of any block (m in S7 restarted-rank)."""
     lease_ms: builtins.int
     highest_version: builtins.int
-    """The highest version of any block. Servers before 0.12.0 send 0."""
+    """The highest version of any block."""
     @property
     def view(self) -> global___View: ...
     def __init__(
@@ -4998,15 +4998,15 @@ class NodeStatus(google.protobuf.message.Message):
     protocol: builtins.str
     """"raft" or "paxos". Releases that support only Raft leave this empty."""
     kernels: builtins.str
-    """"numpy", or the instruction set of the C extension. Older servers leave this empty."""
+    """"numpy", or the instruction set of the C extension."""
     memory_capacity: builtins.int
     """The memory in bytes that the machine and the server's cgroup allow, or 0 if it is unknown."""
     recovered_bytes: builtins.int
     """The bytes that this process has read or received to recover its replicas. Normal training does not change it."""
     can_rebalance: builtins.bool
-    """Older servers report false."""
+    """Always true, for servers of 0.12.0."""
     machine: builtins.str
-    """Equal for servers on one machine. Empty if unknown, or before 0.10.0."""
+    """Equal for servers on one machine. Empty if unknown."""
     @property
     def groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___GroupState]: ...
     @property
@@ -5035,12 +5035,10 @@ class NodeStatus(google.protobuf.message.Message):
 
     @property
     def awaited(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AwaitedRanks]:
-        """Reported for the groups that this node leads. Older servers leave this empty."""
+        """Reported for the groups that this node leads."""
 
     @property
-    def pace(self) -> global___NodePace:
-        """Older servers omit this."""
-
+    def pace(self) -> global___NodePace: ...
     @property
     def founding(self) -> global___Founding: ...
     @property
@@ -5048,9 +5046,7 @@ class NodeStatus(google.protobuf.message.Message):
         """The groups that accept no writes here because their replicas have diverged."""
 
     @property
-    def reads(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RecentReads]:
-        """Servers before 0.12.0 omit this."""
-
+    def reads(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RecentReads]: ...
     def __init__(
         self,
         *,
@@ -5178,9 +5174,7 @@ class NodePace(google.protobuf.message.Message):
     @property
     def peers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PeerPace]: ...
     @property
-    def verdict(self) -> global___NodeVerdict:
-        """Servers before 0.9.0 omit this."""
-
+    def verdict(self) -> global___NodeVerdict: ...
     def __init__(
         self,
         *,
@@ -5248,7 +5242,7 @@ class PeerPace(google.protobuf.message.Message):
     """Training waited for the peer in the last seconds."""
     @property
     def verdict(self) -> global___NodeVerdict:
-        """The peer's verdict as this node knows it. Servers before 0.9.0 omit this."""
+        """The peer's verdict as this node knows it."""
 
     def __init__(
         self,
@@ -5359,7 +5353,7 @@ class MembersDescription(google.protobuf.message.Message):
     FOUNDING_FIELD_NUMBER: builtins.int
     directory: builtins.int
     founding: builtins.bytes
-    """The cluster's random id. Empty until every server with replicas runs 0.10.0."""
+    """The cluster's random id. Empty until the first leader has recorded it."""
     @property
     def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeDescription]: ...
     @property

@@ -797,7 +797,7 @@ class DataServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def PrepareLookups(self, request_iterator, context):
-        """Opens a connection on which the Python client sends lookups with a fixed header. Since 0.12.0.
+        """Opens a connection on which the Python client sends lookups with a fixed header.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -443,7 +443,7 @@ class DataStub:
         paramserver.v1.paramserver_pb2.PreparedFrame,
         paramserver.v1.paramserver_pb2.PreparedFrame,
     ]
-    """Opens a connection on which the Python client sends lookups with a fixed header. Since 0.12.0."""
+    """Opens a connection on which the Python client sends lookups with a fixed header."""
 
     LoadRows: grpc.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.LoadRowsRequest,
@@ -514,7 +514,7 @@ class DataAsyncStub:
         paramserver.v1.paramserver_pb2.PreparedFrame,
         paramserver.v1.paramserver_pb2.PreparedFrame,
     ]
-    """Opens a connection on which the Python client sends lookups with a fixed header. Since 0.12.0."""
+    """Opens a connection on which the Python client sends lookups with a fixed header."""
 
     LoadRows: grpc.aio.UnaryUnaryMultiCallable[
         paramserver.v1.paramserver_pb2.LoadRowsRequest,
@@ -601,7 +601,7 @@ class DataServicer(metaclass=abc.ABCMeta):
         request_iterator: _MaybeAsyncIterator[paramserver.v1.paramserver_pb2.PreparedFrame],
         context: _ServicerContext,
     ) -> typing.Union[collections.abc.Iterator[paramserver.v1.paramserver_pb2.PreparedFrame], collections.abc.AsyncIterator[paramserver.v1.paramserver_pb2.PreparedFrame]]:
-        """Opens a connection on which the Python client sends lookups with a fixed header. Since 0.12.0."""
+        """Opens a connection on which the Python client sends lookups with a fixed header."""
 
     @abc.abstractmethod
     def LoadRows(
