@@ -1,7 +1,6 @@
 """Defines `Condition`, which tells apart the errors that share a `Reason` but that a client handles differently.
 
-A server sends the name in `ErrorDetail.condition`, so the names must never change. `released_errors.py` finds the
-condition in the errors of servers that send none.
+A server sends the name in `ErrorDetail.condition`, so the names must never change.
 """
 
 from __future__ import annotations

@@ -13,8 +13,6 @@ from enum import StrEnum
 
 from google.protobuf.message import DecodeError
 
-from paramserver.common import released_errors
-from paramserver.common.conditions import Condition
 from paramserver.common.listing import listed
 from paramserver.v1 import paramserver_pb2 as pb
 
@@ -259,9 +257,6 @@ class Refusal(WireError):
             bare = cls(_reason_of(code, message), message, code=code)
             bare.has_detail = False
             return bare
-        if not parsed.HasField("condition"):
-            parsed.condition = released_errors.condition_in(reason, message)
-            parsed.feature = released_errors.feature_in(message) if parsed.condition == Condition.OLDER_SERVER else ""
         return cls(
             reason,
             message,

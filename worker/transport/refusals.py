@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
-from paramserver.common.released_errors import holder_name_in
 from paramserver.model.spec import Mode
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker import errors
@@ -69,7 +68,7 @@ def _exception(refusal: Refusal) -> errors.ParameterServerError:
                 refusal.hint
                 or "wait until the lease expires, or use the holder's session file to regain the rank immediately",
                 holder=refusal.holder,
-                holder_name=refusal.holder_name or holder_name_in(refusal.holder),
+                holder_name=refusal.holder_name,
                 lease_ends_ms=refusal.lease_ends_ms,
             )
         case Reason.SPEC_MISMATCH | Reason.ALREADY_EXISTS if refusal.code == "ALREADY_EXISTS":

@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 
 from paramserver.common.errors import Reason, Refusal
-from paramserver.common.released_errors import condition_in
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.server.catalogue.state import SessionId
 
@@ -60,9 +59,7 @@ class NotApplied(Refusal):
     def __init__(self, answer: CommandResult) -> None:
         reason = Reason(answer.reason)
         code = "FAILED_PRECONDITION" if reason is Reason.OUT_OF_ORDER else None
-        # A result has no condition if it comes from the snapshot of a server before 0.11.0.
-        condition = answer.condition or condition_in(reason, answer.message)
-        super().__init__(reason, answer.message, code=code, condition=condition, epoch=answer.value)
+        super().__init__(reason, answer.message, code=code, condition=answer.condition, epoch=answer.value)
         self.answer = answer
 
 

@@ -4,10 +4,8 @@ import asyncio
 
 import pytest
 
-from paramserver.common.errors import Reason, Refusal
 from paramserver.worker.api.model import rank_holders
 from paramserver.worker.errors import RankTaken
-from paramserver.worker.transport.refusals import to_error
 
 
 def claim(*, kept_here):
@@ -30,15 +28,3 @@ def test_a_restarted_container_waits_for_its_old_lease():
 def test_a_second_client_of_the_holding_process_does_not_wait():
     with pytest.raises(RankTaken, match="this process holds the rank"):
         claim(kept_here=True)
-
-
-@pytest.mark.parametrize(
-    ("fields", "name"),
-    [
-        pytest.param({"holder": "any wording", "holder_name": "host-7"}, "host-7", id="current"),
-        pytest.param({"holder": "host-7 (session 4)"}, "host-7", id="0.8.0"),
-        pytest.param({"holder": "session 4"}, "", id="unnamed"),
-    ],
-)
-def test_the_holders_name_is_known_with_current_and_older_servers(fields, name):
-    assert to_error(Refusal(Reason.RANK_TAKEN, "taken", **fields)).holder_name == name
