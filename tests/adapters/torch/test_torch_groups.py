@@ -274,18 +274,27 @@ def test_a_run_with_the_old_names_of_a_ddp_module_resumes(processes, run, min_wo
         assert_close(result["weights"]["head.bias"], torch.from_numpy(stored["module.head.bias"]), atol=0)
 
 
-def train_with_short_patience(**options):
-    with mock.patch("paramserver.worker.adapters.local_steps.run.PATIENCE_S", 0.01):
-        return train_diloco(**options)
+def exchange_alone(**options):
+    """Make one exchange with little patience, and return the run's round."""
+    _, group = own_group(ONE_PAIR)
+    if group is None:
+        return None
+    net = wrapped(Net(), "ddp", group)
+    inner = torch.optim.SGD(net.parameters(), lr=0.1)
+    with (
+        mock.patch("paramserver.worker.adapters.local_steps.run.PATIENCE_S", 0.01),
+        DiLoCo(net, inner, sync_every=1, grace=0, timeout=60, **options) as diloco,
+    ):
+        loss_of(net, 0, 0).backward()
+        inner.step()
+    return diloco.round
 
 
-def test_a_script_that_counts_ddp_processes_in_min_workers_still_finishes(processes, run):
-    """One DDP pair sets `min_workers=2`. It completes three rounds, each with two members."""
-    options = {"layout": ONE_PAIR, "kind": "ddp", "rounds": 3, "servers": run["servers"]}
-    results = processes.run(train_with_short_patience, min_workers=2, grace=0, name=run["name"], **options)
-    assert_close(results[0]["weights"], results[1]["weights"], atol=0)
+def test_a_group_does_not_stand_in_for_a_missing_worker(processes, run):
+    """A DDP pair is one worker, so it cannot complete a round with `min_workers=2`."""
+    assert processes.run(exchange_alone, min_workers=2, **run)[:2] == [0, 0]
     with paramserver.connect(run["servers"]) as client:
-        assert {round_.round: len(round_.members) for round_ in client.rounds(run["name"])} == {0: 2, 1: 2, 2: 2}
+        assert not client.rounds(run["name"])
 
 
 def die_in_a_round(**options):

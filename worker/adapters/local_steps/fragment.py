@@ -7,7 +7,7 @@ The replica is the worker's local copy of the network. `shared_fragment.py` exte
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Literal
 
 import numpy as np
@@ -125,13 +125,6 @@ class Fragment:
         except errors.NonFinite as error:
             self._rejected = error
             self._future = components(self.model).rounds.sit_out(EXCHANGE_S_MAX)
-
-    def count_processes(self, open_again: Callable[[str], Model]) -> bool:
-        """Add a group's other processes as members if the run counts processes. Return whether any were added.
-
-        Only `SharedFragment` does this. A single process has no other processes to add.
-        """
-        return False
 
     def outcome(self, seconds: float) -> dict[str, Any]:
         """Wait up to `seconds` for the exchange in flight.

@@ -79,15 +79,14 @@ class DiLoCoRun:
             after_reset: Discards the state of the inner optimizer.
             network: The user's module or model.
             hyperparameters: The hyperparameters of the local steps, which identify the run.
-            may_count_processes: Whether the script may have been written for release 0.1.0. In that release,
-                `min_workers` counted the processes of a DDP group. If this is true and the run was created by that
-                release, the constructor raises `CountsProcesses`.
+            may_count_processes: Whether release 0.1.0 may have created the run from this group. In such a run,
+                `min_workers` counts the processes of a DDP group, and the constructor raises `CountsProcesses`.
         """
         self._settings, self._replica, self._group = settings, replica, group
         self._before_exchange, self._after_reset = before_exchange, after_reset
         self._fragments: list[Fragment] = []
         self._until: int | None = None
-        self._may_count_processes, self._counts_processes = may_count_processes and settings.min_workers > 1, False
+        self._may_count_processes = may_count_processes and settings.min_workers > 1
         self.models: list[Model] = []
         """The model of each fragment. Only the group's first process has them."""
         self.global_step = 0
@@ -289,8 +288,6 @@ class DiLoCoRun:
                 self._before_exchange()
                 fragment.send(settings.weight)
                 self.exchanges += 1
-                if self._counts_processes:
-                    fragment.count_processes(self._open_again)
                 if not settings.delay:
                     self._be_patient(fragment)
 
@@ -307,24 +304,10 @@ class DiLoCoRun:
                 break
         if why is None:
             return
-        if self._may_count_processes and fragment.count_processes(self._open_again):
-            if self._group.leads and not self._counts_processes:
-                log.warning(
-                    "%s: fewer than min_workers=%d workers are present, so each process of this DDP group counts as "
-                    "one. To wait for that many groups, pass process_group=",
-                    self._settings.name,
-                    self._settings.min_workers,
-                )
-            self._counts_processes = True
-            self._be_patient(fragment, realign=realign)
-            return
         fragment.overdue = True
         if self._group.leads:
             one = f" (this group of {self._group.size} processes counts as one worker)" * (self._group.size > 1)
             log.warning("%s: the exchange is taking long%s: %s", fragment.model.name, one, why)
-
-    def _open_again(self, name: str) -> Model:
-        return self._client.model(name, codec=self._settings.codec, timeout=self._settings.timeout)
 
     def _wait(self, fragment: Fragment, *, realign: bool = True) -> None:
         while fragment.sent_steps:

@@ -7,7 +7,7 @@ elementwise, so it works on these slices unchanged.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from paramserver.model.spec import ModelSpec
@@ -34,18 +34,14 @@ class SharedFragment(Fragment):
         buffers: Mapping[str, str],
     ) -> None:
         """`model` is None except in the first process."""
-        self._connections, self._timeout = connections, settings.timeout
-        self._norms = Norms(settings.options.get("clip_norm"), settings.options.get("reject_norm"))
-        self._rounds = SharedRounds(connections, model, self._norms)
+        self._timeout = settings.timeout
+        norms = Norms(settings.options.get("clip_norm"), settings.options.get("reject_norm"))
+        self._rounds = SharedRounds(connections, model, norms)
         self._rounds.waits_for_live = settings.grace is None
         self._share = self._rounds.share
         super().__init__(replica.parts(self._share, {**parameters, **buffers}), model, parameters, buffers)
         self._values: Array | None = None
         """The contribution that `send` is putting together."""
-        self._repeats: list[SharedRounds] = []
-        """Extra members of the round that send copies of the contribution in flight (see `count_processes`)."""
-        self._copies: list[Model] = []
-        """The model handles of those extra members. Only the first process has them."""
         self._probe = StepProbe.if_rehearsing(self._spec.name)
 
     @property
@@ -71,31 +67,10 @@ class SharedFragment(Fragment):
             self._rejected = error
             self._rounds.sit_out(EXCHANGE_S_MAX)
 
-    def count_processes(self, open_again: Callable[[str], Model]) -> bool:
-        """If the round has too few members, make every process of the group count as a member.
-
-        The group normally counts as one member, but in release 0.1.0 every process was a member. To imitate that, this
-        method joins once more for each other process and sends a copy of the contribution. Return whether it added
-        members.
-        """
-        group = self._connections.group
-        if self._repeats or not self.is_deserted():
-            return False
-        for _ in range(group.size - 1):
-            group.decide(lambda: self._copies.append(open_again(self._spec.name)))
-            repeat = SharedRounds(self._connections, self._copies[-1] if group.leads else None, self._norms)
-            self._repeats.append(repeat)
-            repeat.join(self._timeout)
-            repeat.pull_newest(self._timeout)
-            if repeat.step == self.round:
-                repeat.repeat(self._rounds, EXCHANGE_S_MAX)
-        return True
-
     def _await(self, seconds: float) -> dict[str, Any]:
         found = self._rounds.outcome(seconds, self._timeout)
         if "why" not in found:
             self._received = self._share.split(self._rounds.weights)
-            self._close_copies()
             if self._probe is not None:
                 if self._probe.plan.steps:
                     raise cannot_rehearse()
@@ -109,12 +84,5 @@ class SharedFragment(Fragment):
     def is_deserted(self) -> bool:
         return self._rounds.lacks_members()
 
-    def _close_copies(self) -> None:
-        while self._repeats:
-            self._repeats.pop().close()
-        while self._copies:
-            self._copies.pop().close()
-
     def close(self) -> None:
-        self._close_copies()
         self._rounds.close()

@@ -57,7 +57,6 @@ class SharedRounds(SharedRank):
         """See `MemberEngine.waits_for_live`."""
         self.weights = self.share.new()
         """This process's share of the weights from the last pull or round. Each pull or round allocates a new array."""
-        self._contribution: tuple[PushKind, Any, int, Buffers] = PushKind.EMPTY, None, 0, NO_BUFFERS
 
     @property
     def _member(self) -> MemberEngine:
@@ -170,21 +169,16 @@ class SharedRounds(SharedRank):
             return
         flat = share.addressed(checked, share.layout.trained_elements)
         given = Buffers(flat, positions(buffers), positions(integers)) if buffers else NO_BUFFERS
-        self._send((PushKind.GRADIENT, share.addressed(checked), weight, given), timeout)
+        self._send(PushKind.GRADIENT, share.addressed(checked), weight, given, timeout)
 
     def sit_out(self, timeout: float) -> None:
         """Take part in the round with an empty contribution of weight 0, because the values are not finite."""
         if self.group.leads:
             log.warning("%s: this worker is excluded from round %d: its values are not finite", self._name, self.step)
-        self._send((PushKind.EMPTY, None, 0, NO_BUFFERS), timeout)
+        self._send(PushKind.EMPTY, None, 0, NO_BUFFERS, timeout)
 
-    def repeat(self, other: SharedRounds, timeout: float) -> None:
-        """Send the contribution that `other` has in flight. `other` is another member run by the same processes."""
-        self._send(other._contribution, timeout)
-
-    def _send(self, contribution: tuple[PushKind, Any, int, Buffers], timeout: float) -> None:
-        self._contribution, target = contribution, self._new_target()
-        kind, gradient, weight, buffers = contribution
+    def _send(self, kind: PushKind, gradient: Any, weight: int, buffers: Buffers, timeout: float) -> None:
+        target = self._new_target()
         self._excluded = not weight
 
         async def work(_: Budget) -> list[Any]:
@@ -213,7 +207,6 @@ class SharedRounds(SharedRank):
             return {"why": next(filter(None, found), "")}
         if not self._align([version for version, _ in results], timeout):
             self.pull_newest(timeout)
-        self._contribution = PushKind.EMPTY, None, 0, NO_BUFFERS
         counted = not self._excluded and any(counted for _, counted in results)
         return {"round": self.step, "counted": counted, "excluded": self._excluded}
 
