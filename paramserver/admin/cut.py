@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import TracebackType
 
-from paramserver.admin.backup_folder import BackupError, Progress, StoredToken
+from paramserver.admin.backup_folder import Progress, StoredToken
 from paramserver.model.spec import Mode
 from paramserver.model.versions import needed_together
 from paramserver.numerics.optimizers import Replace
@@ -60,8 +60,6 @@ class Cut:
         answer = calls.result(
             calls.start(self._catalogue.cut(), CUT_TIMEOUT_S, "a cut of the cluster", lambda: self._catalogue.problem)
         )
-        if not answer.lease_ms:
-            raise BackupError("the servers run a version that cannot take a consistent backup", "upgrade them first")
         self._lease_ms = answer.lease_ms
         self.lock_token: int = answer.lock_token
         self._held = {_held(published_of(one.model)[-1]) for one in answer.models if one.model.published}

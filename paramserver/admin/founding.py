@@ -5,7 +5,6 @@ Each attempt starts from what the hosts report now, so the command can be repeat
 
 from __future__ import annotations
 
-import secrets
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple
@@ -17,7 +16,6 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.net import hosts
 from paramserver.v1 import paramserver_pb2 as pb
 
-TICKET_BYTES = 16
 LEADERS_TIMEOUT_S = 3.0
 START_ALL = "unless the cluster runs at other addresses, start every listed server with --join-cluster"
 LEFTOVER = (
@@ -125,7 +123,7 @@ def _found(admin: Admin, seen: _Hosts) -> Founded:
     admin.cluster_name = name
     dialed = {response.address: host for host, response in seen.waiting.items()}
     members = sorted(dialed)
-    response = admin.init(dialed[members[0]], pb.InitRequest(ticket=secrets.token_bytes(TICKET_BYTES), members=members))
+    response = admin.init(dialed[members[0]], pb.InitRequest(members=members))
     # Only a server that was still waiting reports its address.
     return Founded(response.cluster.hex(), dict(enumerate(members, start=1)) if response.address else {})
 

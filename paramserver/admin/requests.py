@@ -98,7 +98,7 @@ class MemberView:
     role: str
     match_index: int
     zone: str = ""
-    """Empty if the node has no zone or does not respond, or if the leader is older than 0.11.0."""
+    """Empty if the node has no zone or does not respond."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -270,8 +270,7 @@ class Admin:
         try:
             response: pb.InitResponse = self._call(address, Method.INIT, request, ATTEMPT_TIMEOUT_S)
         except Refusal as refusal:
-            cause = "it runs an older version" if refusal.code == "UNIMPLEMENTED" else refusal.message
-            refusal.message = f"{address}: {cause}"
+            refusal.message = f"{address}: {refusal.message}"
             refusal.hint = resolver.HINT if hosts.dns_problem(address) else refusal.hint
             raise
         return response
@@ -282,16 +281,7 @@ class Admin:
 
     def rebalance(self, wanted: pb.Rebalance, *, dry_run: bool = False) -> RebalanceRound:
         """Start the next batch of replica moves. Repeat the call until the result is `settled`."""
-        try:
-            return self._reshape(pb.ReshapeRequest(rebalance=wanted), dry_run)
-        except RequestRejected as refused:
-            if refused.code != "INVALID_ARGUMENT" or refused.field != "kind":
-                raise
-            raise RequestRejected(
-                "the leader of the metadata group (group 0) is an older version, which cannot rebalance",
-                "upgrade all servers first; until then, use paramserver group move or drain one node at a time",
-                code="FAILED_PRECONDITION",
-            ) from None
+        return self._reshape(pb.ReshapeRequest(rebalance=wanted), dry_run)
 
     def _reshape(self, request: pb.ReshapeRequest, dry_run: bool) -> RebalanceRound:
         request.dry_run = dry_run

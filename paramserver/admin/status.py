@@ -19,7 +19,7 @@ import grpc
 from paramserver.common import rehearsal
 from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.net import channels, hosts, tls, tls_problems
-from paramserver.net.identity import ClusterIdentity, check
+from paramserver.net.identity import ClusterIdentity
 from paramserver.net.one_cluster import Search, identity_of, stated_name
 from paramserver.server.observe.node_status import (  # noqa: F401 (callers import the results from this module)
     ROLES,
@@ -82,14 +82,9 @@ def ask(
         request = paramserver_pb2.StatusRequest(blocks=blocks, model=model)
         metadata = cluster.metadata() if cluster else ()
         try:
-            found = stub.Status(request, timeout=timeout_s, metadata=metadata)
-            if cluster is not None:  # Servers of an older release do not check the cluster themselves.
-                check(cluster, ClusterIdentity(found.cluster), address)
-            return read_node(found)
+            return read_node(stub.Status(request, timeout=timeout_s, metadata=metadata))
         except grpc.RpcError as error:
             return unreachable(error, address)
-        except Refusal as refusal:
-            return UnreachableNode(address=address, cause=refusal.message)
 
 
 def ask_all(

@@ -4105,22 +4105,19 @@ global___JoinResponse = JoinResponse
 
 @typing.final
 class InitRequest(google.protobuf.message.Message):
-    """Without `members`, the request changes nothing. Only a server of 0.10.0 reads `ticket`, which reserves it."""
+    """Without `members`, the request changes nothing."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
-    TICKET_FIELD_NUMBER: builtins.int
     MEMBERS_FIELD_NUMBER: builtins.int
-    ticket: builtins.bytes
     @property
     def members(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
     def __init__(
         self,
         *,
-        ticket: builtins.bytes = ...,
         members: collections.abc.Iterable[builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["members", b"members", "ticket", b"ticket"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["members", b"members"]) -> None: ...
 
 global___InitRequest = InitRequest
 

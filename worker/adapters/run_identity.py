@@ -253,13 +253,10 @@ class RunIdentity:
     # --- the record
 
     def _read(self) -> list[Facts]:
-        try:
-            if self._fixed:
-                return self._read_rank(self._model.rank or 0)
-            _, index = self._steps.get_record(_NEWEST, "", 0, self._timeout)
-            return [facts for one in index if one.key == RUN_KEY for facts in self._read_rank(one.rank)]
-        except FailedPrecondition:  # Older servers do not store records.
-            return []
+        if self._fixed:
+            return self._read_rank(self._model.rank or 0)
+        _, index = self._steps.get_record(_NEWEST, "", 0, self._timeout)
+        return [facts for one in index if one.key == RUN_KEY for facts in self._read_rank(one.rank)]
 
     def _read_rank(self, rank: int) -> list[Facts]:
         record, _ = self._steps.get_record(_NEWEST, RUN_KEY, rank, self._timeout)

@@ -48,7 +48,7 @@ class Table:
         """Replace rows. It takes the same arguments and raises the same errors as [`paramserver.Table.write`][]."""
         return await settled(self._table._start_write(keys, rows, key_column, timeout))
 
-    async def delete(self, keys: Any, *, key_column: str | None = None, timeout: float | None = None) -> int | None:
+    async def delete(self, keys: Any, *, key_column: str | None = None, timeout: float | None = None) -> int:
         """Delete rows. It takes the same arguments and raises the same errors as [`paramserver.Table.delete`][]."""
         return await settled(self._table._start_delete(keys, key_column, timeout))
 

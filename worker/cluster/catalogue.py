@@ -371,9 +371,6 @@ class Catalogue:
 
         Readers see a version only once all parts have published it. This call removes all newer versions from every
         part.
-
-        Raises FailedPrecondition if the leader runs an older release. Such a leader ignores `discard`, and rejects the
-        request as a rollback to an impossible version.
         """
         wish = pb.RollBack(
             model=part.model, generation=part.generation, lease_epoch=lease_epoch, version=2**64 - 1, discard=True

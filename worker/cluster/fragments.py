@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
-
+from paramserver.common.errors import Reason
 from paramserver.common.names import NAME_CHARACTERS_MAX
 from paramserver.model.fragments import are_fragments, fragment_name
 from paramserver.model.spec import Mode
@@ -14,13 +13,17 @@ from paramserver.worker.errors import FailedPrecondition, NotFound
 async def fragments_of(catalogue: Catalogue, run: str) -> list[Description]:
     """Return the run's fragments in order, or an empty list. Call this only if no model has the name `run`."""
     found: list[Description] = []
-    # If the access token is limited to the run's name, older servers deny access to the run's fragments. Treat that
-    # like a fragment that does not exist.
-    with contextlib.suppress(NotFound, FailedPrecondition):
+    try:
         while len(name := fragment_name(run, len(found))) <= NAME_CHARACTERS_MAX:
             found.append(await catalogue.describe(name))
             if found[-1].spec.mode is not Mode.ROUNDS:
                 break
+    except NotFound:
+        pass
+    except FailedPrecondition as error:
+        # A token for the run covers its fragments, so a model that it does not cover belongs to another job.
+        if error.reason != Reason.FORBIDDEN:
+            raise
     return found if are_fragments([one.spec for one in found]) else []
 
 

@@ -23,10 +23,8 @@ from paramserver.worker.errors import (
     DeadlineExceeded,
     FailedPrecondition,
     ParameterServerError,
-    ProtocolError,
 )
 from paramserver.worker.transport.network import Method
-from paramserver.worker.transport.refusals import older_server
 
 log = logging.getLogger("paramserver")
 
@@ -43,18 +41,8 @@ RELEASE_S = 30.0
 """
 
 
-async def _ask(catalogue: Catalogue, method: Method, request: Any) -> Any:
-    try:
-        if method is Method.ACQUIRE_LOCK:
-            return await catalogue._command(method, request)
-        return await catalogue._call(method, request)
-    except ProtocolError:
-        cause = "a server runs an older version that supports neither locks nor barriers"
-        raise older_server(cause) from None
-
-
 async def list_locks(catalogue: Catalogue) -> pb.ListLocksResponse:
-    response: pb.ListLocksResponse = await _ask(catalogue, Method.LIST_LOCKS, pb.ListLocksRequest())
+    response: pb.ListLocksResponse = await catalogue._call(Method.LIST_LOCKS, pb.ListLocksRequest())
     return response
 
 
@@ -132,7 +120,7 @@ class Claim:
                     if self.token:
                         secret = self._catalogue._session.secret
                         request = pb.ReleaseLockRequest(name=self._name, token=self.token, secret=secret)
-                        await _ask(self._catalogue, Method.RELEASE_LOCK, request)
+                        await self._catalogue._call(Method.RELEASE_LOCK, request)
         finally:
             self._limit = None
             self._decided.set()
@@ -153,7 +141,7 @@ class Claim:
 
     async def _join(self) -> None:
         request = pb.AcquireLockRequest(name=self._name, lease_ms=self._asked_ms, if_free=not self._patience_s)
-        response = await _ask(self._catalogue, Method.ACQUIRE_LOCK, request)
+        response = await self._catalogue._command(Method.ACQUIRE_LOCK, request)
         self.token = response.token
         if not self.token:
             self.queued_behind = f"held by {response.holder or 'another client'}"
@@ -225,7 +213,7 @@ class Claim:
     async def _renew(self, wait_ms: int) -> Any:
         secret = self._catalogue._session.secret
         request = pb.RenewLockRequest(name=self._name, token=self.token, secret=secret, wait_ms=wait_ms)
-        return await _ask(self._catalogue, Method.RENEW_LOCK, request)
+        return await self._catalogue._call(Method.RENEW_LOCK, request)
 
 
 class Party:
@@ -245,7 +233,7 @@ class Party:
     async def wait(self) -> bool:
         """Wait until all parties have arrived. Return False if the barrier had already opened before this call."""
         request = self._request
-        while not (response := await _ask(self._catalogue, Method.ARRIVE, request)).passed:
+        while not (response := await self._catalogue._call(Method.ARRIVE, request)).passed:
             request.roll, request.wait_ms = response.roll, POLL_MS
             self._waiting = f"{response.arrived} of {request.parties} parties have arrived: {response.clients}"
         return bool(request.roll)
@@ -253,4 +241,4 @@ class Party:
     async def adopt(self, job: int) -> None:
         """Report the job of a participant that passed the barrier before it had a model."""
         self._request.job, self._request.adopts = job, True
-        await _ask(self._catalogue, Method.ARRIVE, self._request)
+        await self._catalogue._call(Method.ARRIVE, self._request)

@@ -118,7 +118,7 @@ class RankLease:
         rank.
         """
         self.highest_version = 0
-        """The highest version of any block at that time, or 0 if the server is too old to report it."""
+        """The highest version of any block at that time."""
         self._exclusive = model.spec.mode.asynchronous
         self._had_successor = False
         self._claiming = asyncio.Lock()

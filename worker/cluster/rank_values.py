@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.common.listing import listed
 from paramserver.model.spec import Mode
@@ -19,18 +18,11 @@ from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.leader_calls import LeaderCalls
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.cluster.routing import Routes
-from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.transport.network import Method, Network
 from paramserver.worker.transport.refusals import to_error
 
 GATHER_WAIT_MS = 1000
 """How long the leader waits for the values of all ranks in one gather request. It then reports the missing ranks."""
-
-
-class OlderServer(FailedPrecondition):
-    """The group's leader runs a release without per-rank values."""
-
-    condition = Condition.OLDER_SERVER
 
 
 class RankValueCalls:
@@ -81,10 +73,7 @@ class RankValueCalls:
 
     async def all(self, steps: tuple[int, ...]) -> tuple[Record, ...]:
         """Return the newest record of every key and rank. The records of rank `r` are read as of step `steps[r]`."""
-        try:
-            _, index = await self.get(max(steps))
-        except OlderServer:
-            return ()
+        _, index = await self.get(max(steps))
         found = [(await self.get(steps[one.rank], one.key, one.rank))[0] for one in index if one.key != RUN_KEY]
         return tuple(record for record in found if record is not None)
 
@@ -105,11 +94,6 @@ class RankValueCalls:
                 if refusal.reason is Reason.STALE_LEASE and lease and self._model.spec.mode is not Mode.ROUNDS:
                     await lease.reclaim(command.lease_epoch)
                     continue
-                if refusal.code == "UNIMPLEMENTED":
-                    raise OlderServer(
-                        "a server runs an older version that supports neither gather() nor track()",
-                        "upgrade all servers",
-                    ) from None
                 if refusal.reason is Reason.NOT_FOUND:
                     await self._catalogue.check_exists(self._model)
                 raise to_error(refusal) from None

@@ -46,9 +46,7 @@ class Selection:
     date and the block is pulled.
     """
     reported: dict[int, int] = field(default_factory=dict)
-    """The checksum that the servers reported for each block that they acknowledged without weights. Older servers
-    report 0.
-    """
+    """The checksum that the servers reported for each block that they acknowledged without weights."""
 
 
 class StepControl:

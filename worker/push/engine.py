@@ -373,7 +373,7 @@ class Engine:
         """Whether the next step may be sent early, before its gradient is final.
 
         Such a step carries a hold, which is a flag that tells the leaders not to apply the step yet. A step is
-        therefore sent early only if all leaders are known to support holds.
+        therefore sent early only if all leaders have responded.
 
         The first step after a restart must not be sent early. When the first block of that step arrives, the servers
         conclude that the rank has finished all `gather()` calls that precede the step (S18 gathers-are-final).
@@ -394,11 +394,6 @@ class Engine:
                 for pusher in self._pushers.values():
                     pusher.drop()
                 await self._held().claim_again()
-                # Check that no older server ignored the hold. With local updates, skip the check. It is unnecessary,
-                # because all servers then support holds. It could also fail wrongly, because a step that is resumed
-                # after a restart may already be partly applied.
-                if flight.local is None:
-                    self._check_held(flight)
             # The other ranks may have finished the step without this rank, and a task may be fetching their weights. It
             # is safe to cancel that task, because the next `begin` finds out again that the step is finished.
             for task in self._finishing:
@@ -406,18 +401,6 @@ class Engine:
             self.check()
             self._flight, self.step = None, flight.step
         self.check()
-
-    def _check_held(self, flight: StepInFlight) -> None:
-        """Fail if a leader ignored the hold and applied a block.
-
-        In elastic training, blocks that the other ranks updated without this rank do not count.
-        """
-        applied = self.blocks - len(flight.unacknowledged)
-        if self._elastic:
-            applied -= flight.duplicates
-        if applied and self._held().step == flight.step:
-            cause = f"a server of an older version applied a part of step {flight.step} before it was submitted"
-            self._fail(FailedPrecondition(cause, "upgrade all servers, or pass overlap=False"))
 
     async def wait(self, budget: Budget) -> StepInFlight:
         """Wait until the step in flight is done, and return it. If no step is in flight, return the last step.

@@ -21,7 +21,7 @@ from paramserver.wire.frames import BUNDLED_POSITION_BYTES_MAX
 from paramserver.wire.records import POSITION_BYTES_MAX, POSITION_KEY, STATE_BYTES_MAX, Record
 from paramserver.worker import plain_data
 from paramserver.worker.cluster.rank_lease import RankLease
-from paramserver.worker.cluster.rank_values import OlderServer, RankValueCalls
+from paramserver.worker.cluster.rank_values import RankValueCalls
 from paramserver.worker.errors import FailedPrecondition, ParameterServerError
 
 log = logging.getLogger("paramserver")
@@ -60,10 +60,7 @@ class Positions:
 
     async def restore(self, step: int) -> None:
         """Read the positions of a rank that has just been claimed, and continues at `step`."""
-        try:
-            record, _ = await self._values.get(step, POSITION_KEY, self._lease.rank)
-        except OlderServer:
-            return
+        record, _ = await self._values.get(step, POSITION_KEY, self._lease.rank)
         if record is not None:
             self._lease.make_exclusive()
             self.applied, self.pending = plain_data.loads(record.value)

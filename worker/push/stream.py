@@ -19,7 +19,7 @@ from typing import Protocol
 from paramserver.common.errors import Reason, Refusal
 from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushFrame, PushKind
 from paramserver.worker.cluster.routing import Route, Routes
-from paramserver.worker.errors import FailedPrecondition, ParameterServerError, ProtocolError
+from paramserver.worker.errors import ParameterServerError, ProtocolError
 from paramserver.worker.pull.blocks import ChecksumMismatch
 from paramserver.worker.push.group_step import GroupStep
 from paramserver.worker.transport.network import Network, PushMethod, PushStream, StreamEnded
@@ -98,13 +98,13 @@ class GroupPusher:
         self._answering: Route | None = None
         self._problem = ""
         self._full = False
-        self.holds = False
-        """Whether the current leader can delay applying the summed gradient until the ranks send RELEASE.
-
-        Gradient clipping, for example, needs this delay. Older servers do not support it.
-        """
 
     # --- for the owner
+
+    @property
+    def holds(self) -> bool:
+        """Whether the leader has responded on the open stream. A RELEASE frame waits for that."""
+        return self._answering is not None
 
     def start(self) -> None:
         self._task = asyncio.create_task(self._run())
@@ -212,7 +212,7 @@ class GroupPusher:
         """Run one stream until it ends, the group's leader changes, or the hello frame changes."""
         stream = self._open = self._network.push(route.address, self._method)
         self._resend, self._begun = False, None
-        reading = asyncio.create_task(self._read(stream, route, hello))
+        reading = asyncio.create_task(self._read(stream, route))
         writing = asyncio.create_task(self._write(stream, hello))
         leaving: list[asyncio.Task[object]] = [
             asyncio.create_task(self._routes.wait_until_moved(route)),
@@ -238,7 +238,7 @@ class GroupPusher:
             await asyncio.gather(*tasks, return_exceptions=True)
 
     def _stream_ended(self) -> None:
-        self._open, self._answering, self.holds, self._bundles = None, None, False, False
+        self._open, self._answering, self._bundles = None, None, False
 
     async def _write(self, stream: PushStream, hello: Hello) -> None:
         with contextlib.suppress(StreamEnded):
@@ -271,23 +271,14 @@ class GroupPusher:
             await step.store_position()
             step.position = b""
 
-    async def _read(self, stream: PushStream, route: Route, hello: Hello) -> None:
+    async def _read(self, stream: PushStream, route: Route) -> None:
         while (frame := await stream.receive()) is not None:
             if self._answering is None:
-                if hello.want_sums and not frame.returns_sums:
-                    raise FailedPrecondition(
-                        f"local_update=True needs support on every node, and {route.address} runs an older version",
-                        "upgrade all servers, or pass local_update=False",
-                    )
                 self._answering = route
                 self._problem, self._full = "", False
                 self._routes.trust(route)
                 self._backoff.reset()
-                if frame.holds:
-                    self.holds = True
-                    if self._step is not None and self._step.release_due:
-                        self._wake.set()
-                if self._step is not None and self._step.position:
+                if self._step is not None and (self._step.release_due or self._step.position):
                     self._wake.set()
             self._handle(frame)
 

@@ -21,7 +21,7 @@ from paramserver.worker.cluster.leader_calls import LeaderCalls
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.transport.network import Method, Network
-from paramserver.worker.transport.refusals import older_server, to_error
+from paramserver.worker.transport.refusals import to_error
 from paramserver.worker.transport.retry import note_transfer
 
 KEYS_MAX = PAGE_BYTES // 8
@@ -33,11 +33,11 @@ class _FencedOff(Exception):
 
 
 class _Found(NamedTuple):
-    """A part's numbers of edits and fences, and whether each key has a row. Older servers report only the edits."""
+    """A part's numbers of edits and fences, and whether each key has a row."""
 
     edits: int
-    fences: int = 0
-    stored: npt.NDArray[np.bool_] | None = None
+    fences: int
+    stored: npt.NDArray[np.bool_]
 
 
 @dataclass(frozen=True)
@@ -49,11 +49,11 @@ class RowEditor:
     new_id: Callable[[int], bytes] = secrets.token_bytes
 
     async def counts(self, model: Description) -> list[int]:
-        """Return the number of edits that each part has applied. It is 0 if older servers cannot tell this client."""
+        """Return the number of edits that each part has applied."""
         return [(await self._find(model, part)).edits for part in range(model.parts)]
 
     async def fence(self, model: Description) -> None:
-        """Make each part reject the edits that are under way. This does nothing until all servers support it."""
+        """Make each part reject the edits that are under way."""
         await all_of(self._fence(model, part) for part in range(model.parts))
 
     async def contains(self, model: Description, position: int, hashes: Hashes) -> npt.NDArray[np.bool_]:
@@ -62,20 +62,16 @@ class RowEditor:
         for part in sorted(range(model.parts), key=lambda part: table.part(part, model.parts).start):
             own = hashes[cut(table, hashes, table.part(part, model.parts))]
             for start in range(0, len(own), KEYS_MAX):
-                stored = (await self._find(model, part, position, own[start : start + KEYS_MAX])).stored
-                if stored is None:
-                    cause = "a server runs an older version, which cannot report whether a key has a row"
-                    raise older_server(cause, "upgrade all servers, or use scan()")
-                found.append(stored)
+                found.append((await self._find(model, part, position, own[start : start + KEYS_MAX])).stored)
         return np.concatenate(found)
 
-    async def edit(self, model: Description, position: int, page: Page) -> int | None:
+    async def edit(self, model: Description, position: int, page: Page) -> int:
         """Write the page's rows and delete its evicted keys, with one command in each part.
 
         All commands have the same ID, and a part without any of the keys gets an empty page. A rescue can therefore
         detect an edit that only some parts have (W11 rescued-state-existed).
 
-        Return how many of those keys had a row just before, or None if a server is too old to report that.
+        Return how many of those keys had a row just before.
         """
         table, edit_id = model.spec.tables[position], self.new_id(16)
         shares = [page.within(table, table.part(part, model.parts)) for part in range(model.parts)]
@@ -103,38 +99,27 @@ class RowEditor:
             parts = sorted(unapplied)
         note_transfer(edit_id)
         await self.catalogue.outlast_change(model)
-        stored = [one.stored for one in before.values() if one.stored is not None]
-        return sum(int(one.sum()) for one in stored) if len(stored) == model.parts else None
+        return sum(int(one.stored.sum()) for one in before.values())
 
     async def _find(self, model: Description, part: int, position: int = 0, hashes: Hashes | None = None) -> _Found:
         request = pb.FindRowsRequest(model=model.model, generation=model.generation, table=position)
         request.hashes = b"" if hashes is None else hashes.tobytes()
-        if (found := await self._call(model, part, Method.FIND_ROWS, request)) is None:
-            return _Found(await self._edit(model, part))
+        found = await self._call(model, part, Method.FIND_ROWS, request)
         return _Found(found.edits, found.fences, np.frombuffer(found.stored, bool))
 
     async def _fence(self, model: Description, part: int) -> None:
         request = pb.EditRowsRequest(edit=pb.EditRows(model=model.model, generation=model.generation), fence=True)
         await self._call(model, part, Method.EDIT_ROWS, request)
 
-    async def _edit(self, model: Description, part: int, **fields: Any) -> int:
+    async def _edit(self, model: Description, part: int, **fields: Any) -> None:
         request = pb.EditRowsRequest(edit=pb.EditRows(model=model.model, generation=model.generation, **fields))
-        found = await self._call(model, part, Method.EDIT_ROWS, request, optional=not fields)
-        if found is None and fields:
-            cause = "writing or deleting rows needs named tables, which a server lacks: it runs an older version"
-            raise older_server(cause)
-        return 0 if found is None else int(found.edits)
+        await self._call(model, part, Method.EDIT_ROWS, request)
 
-    async def _call(
-        self, model: Description, part: int, method: Method, request: Any, *, optional: bool = False
-    ) -> Any:
-        """Return the leader's response, or None if it lacks the method or denies an `optional` call to this client."""
+    async def _call(self, model: Description, part: int, method: Method, request: Any) -> Any:
         request.cluster, request.group = self.cluster.identity, model.shards[part].group
         try:
             return await LeaderCalls(self.network, self.cluster, self.routes, request.group).call(method, request)
         except Refusal as refusal:
-            if refusal.code == "UNIMPLEMENTED" or (optional and refusal.reason is Reason.FORBIDDEN):
-                return None
             if refusal.reason is Reason.STALE_LEASE:
                 raise _FencedOff from None
             await self.catalogue.check_exists(model)

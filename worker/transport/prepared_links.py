@@ -269,10 +269,7 @@ async def open_link(
     model: pb.PreparedModel,
     connect: Callable[[lanes.LaneOffer], Awaitable[lanes.Lane | None]] | None = None,
 ) -> Link | None:
-    """Prepare a new `PrepareLookups` call. `connect` opens a lane. Return None if the server provides no link.
-
-    Servers before 0.12.0 reject the call.
-    """
+    """Prepare a new `PrepareLookups` call. `connect` opens a lane. Return None if the server provides no link."""
     model.lane = 0 if connect is None else lanes.VERSION
     link: Link | None = None
     try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
-from paramserver.model.spec import Mode
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker import errors
 
@@ -33,9 +32,8 @@ _LATER = frozenset({Reason.DEADLINE, Reason.SUPERSEDED})
 """In general, a request that failed for one of these reasons must not be retried. This client retries it anyway until
 the timeout, because all of its requests are safe to repeat.
 """
-_NEWER_MODES = {str(mode.value): mode.name.lower() for mode in Mode if mode.asynchronous}
 _OVER = frozenset({"FAILED_PRECONDITION", "ABORTED"})
-_OTHER_SERVER = "check that this is a paramserver server, and that it is not older than this client"
+_OTHER_SERVER = "check that this is a paramserver server, and upgrade it if it is older than 0.12.0"
 
 
 def transient(refusal: Refusal) -> bool:
@@ -51,7 +49,7 @@ def to_error(refusal: Refusal) -> errors.ParameterServerError:
     return error
 
 
-def older_server(cause: str, hint: str = "upgrade all servers") -> errors.FailedPrecondition:
+def _older_server(cause: str, hint: str) -> errors.FailedPrecondition:
     """Return the exception for a missing feature that the client has found, because the server could not report it."""
     error = errors.FailedPrecondition(cause, hint)
     error.condition = Condition.OLDER_SERVER.value
@@ -75,24 +73,10 @@ def _exception(refusal: Refusal) -> errors.ParameterServerError:
             return errors.SpecMismatch(
                 _cause(refusal), refusal.hint or "open it with its own spec, or choose a new name"
             )
-        case Reason.INVALID if refusal.field == "optimizer" and refusal.received == "none of them":
-            return older_server(
-                "the model needs recorded changes, parameter groups or tables, which a server lacks: it runs an older "
-                "version",
-                "upgrade all servers; until then use paramserver's optimizers without groups, max_grad_norm, tables "
-                "or change=",
-            )
-        case Reason.INVALID if refusal.field == "mode" and refusal.received in _NEWER_MODES:
-            return older_server(
-                f"the model needs {_NEWER_MODES[refusal.received]}, which a server lacks: it runs an older version",
-                "upgrade all servers; until then use mode=paramserver.bsp()",
-            )
-        case Reason.INVALID if refusal.field == "tables" and refusal.condition == Condition.OLDER_SERVER:
-            return older_server("the model needs named tables, which a server lacks: it runs an older version")
         case Reason.CONFLICT if refusal.condition == Condition.TABLE_FULL:
             return errors.TableFull(_cause(refusal), refusal.hint)
         case Reason.INVALID if refusal.field == "kind" and refusal.received == str(pb.PARTIAL):
-            return older_server(
+            return _older_server(
                 "the push omits a tensor that shares a block with another, and a server would change that tensor: it "
                 "runs an older version",
                 "upgrade all servers; until then push every tensor, or use a model with parameter groups",

@@ -74,10 +74,6 @@ def _told() -> Iterator[None]:
     try:
         yield
     except AdminError as error:
-        if error.code == "UNIMPLEMENTED":
-            raise CommandError(
-                "the servers run a version that does not support backups", "upgrade them first", code=codes.REFUSED
-            ) from None
         raise command_error(error) from None
     except BackupError as error:
         code = codes.CHECK_FAILED

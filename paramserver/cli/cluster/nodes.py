@@ -6,7 +6,6 @@ This module defines the flags and decides when each change is complete. `changes
 from __future__ import annotations
 
 import argparse
-import contextlib
 import json
 from dataclasses import asdict
 from typing import TYPE_CHECKING
@@ -154,26 +153,21 @@ def _drain(values: flags.Values) -> int:
             return not any(move.cancelled for move in view.moves)
         if leaders_only:
             return not any(group.leader_node in nodes for group in view.groups)
-        return _is_drained(values, view, nodes[0])
+        return _is_drained(view, nodes[0])
 
     drains = [pb.DrainNode(node=node, leaders_only=leaders_only, undo=undo) for node in nodes]
     return change(values, [pb.ReshapeRequest(drain=one) for one in drains], done)
 
 
-def _is_drained(values: flags.Values, view: ClusterView, node: int) -> bool:
+def _is_drained(view: ClusterView, node: int) -> bool:
     """Return whether the node is empty. Raises `RequestRejected` if its drain has ended without that result."""
-    from paramserver.admin.requests import RequestRejected, Unreachable
-    from paramserver.v1 import paramserver_pb2 as pb
+    from paramserver.admin.requests import RequestRejected
 
     is_moving = any(node in (move.from_node, move.to_node) for move in view.moves)
     if not is_moving and not any(node in group.nodes() for group in view.groups):
         return True
     if (record := view.node(node)) is not None and record.state not in ("draining", "removed"):
         raise RequestRejected(f"the drain of node {node} was undone", "repeat the command to drain it again")
-    if not view.moves:
-        # A leader of 0.10.0 lists no waiting moves, and starts them only on request.
-        with contextlib.suppress(Unreachable):
-            changes.admin_of(values).rebalance(pb.Rebalance(drain_only=True))
     return False
 
 

@@ -2,7 +2,7 @@
 
 Replicas are moved in rounds. The leader of the metadata group plans each round from the cluster's current state. This
 command only repeats its request and prints the progress. You can therefore safely interrupt the command, run it again,
-or run two copies at the same time. A drain continues without the command, unless that leader is older than 0.11.0.
+or run two copies at the same time. A drain continues without the command.
 """
 
 from __future__ import annotations

@@ -48,14 +48,12 @@ def _table_of(model: Model, values: flags.Values) -> Table:
         raise CommandError(escape(error.args[0], SENTENCE_MAX), code=codes.USAGE) from None
 
 
-def _done(values: flags.Values, what: str, count: int | None) -> int:
-    rows = "any existing" if count is None else count
-    print(json.dumps({what: count}) if values["json"] else f"{what} {rows} rows of {escape(values['TABLE'])}")
+def _done(values: flags.Values, what: str, count: int) -> int:
+    print(json.dumps({what: count}) if values["json"] else f"{what} {count} rows of {escape(values['TABLE'])}")
     return codes.OK
 
 
 def _read(values: flags.Values) -> int:
-    from paramserver.errors import FailedPrecondition
     from paramserver.worker.types.consistency import ALLOW_STALE
 
     keys, stored = values["keys"], None
@@ -64,8 +62,7 @@ def _read(values: flags.Values) -> int:
         table = _table_of(model, values)
         found = model.tables.lookup({table.name: keys}, timeout=values["timeout"])
         if found.confirmed:  # Only a leader reports which keys have a row.
-            with contextlib.suppress(FailedPrecondition):  # Older servers cannot tell.
-                stored = table.contains(keys, timeout=values["timeout"]).tolist()
+            stored = table.contains(keys, timeout=values["timeout"]).tolist()
     rows = found[table.name].tolist()
     lines = (f"{key}\t{','.join(f'{one:.9g}' for one in row)}" for key, row in zip(keys, rows, strict=True))
     result = {"keys": keys, "rows": rows, "stored": stored, "confirmed": found.confirmed}

@@ -21,15 +21,15 @@ def test_standard_loop_matches_pytorch(overlap: bool) -> None:
     assert trained(4, standard_step, overlap=overlap)
 
 
-def test_gradients_wait_for_step_if_the_servers_cannot_hold_sums() -> None:
-    """The mock servers cannot hold a sum, so backward() sends nothing. The weights change only in step()."""
+def test_the_weights_change_only_in_step() -> None:
+    """backward() already sends the gradients, but the servers hold them."""
     cluster = FakeCluster()
     net = net_of()
     with client_of(cluster) as client, optimizer_of(client, net) as optimizer:
         standard_step(net, optimizer, 0)
         before = values(net)
         loss_of(net, 1).backward()
-        assert optimizer._participant.gradients.open is None
+        assert optimizer._participant.gradients.open is not None
         assert all(torch.equal(parameter, before[name]) for name, parameter in net.named_parameters())
         optimizer.step()
         assert not torch.equal(net[0].weight, before["0.weight"]), "step() must update the weights"

@@ -159,14 +159,6 @@ def test_drain_waits_for_its_turn_and_for_a_move_to_its_node(
     assert "group 1: its replica on node 3 waits to be moved (other moves come first)" in capsys.readouterr().out
 
 
-def test_drain_asks_an_older_leader_to_continue(admin: ScriptedAdmin) -> None:
-    """That leader lists no move, although the node still has a voter."""
-    admin.views = (MOVING, DRAINING, EMPTIED)
-    with patch.object(admin, "rebalance", create=True) as rebalance:
-        assert command("node", "drain", "3") == codes.OK
-    assert [call.args[0].drain_only for call in rebalance.call_args_list] == [True]
-
-
 def test_drain_fails_if_it_is_undone(admin: ScriptedAdmin, capsys: pytest.CaptureFixture[str]) -> None:
     admin.views = (MOVING, replace(HEALTHY, nodes=(node(1), node(2), node(3))))
     assert command("node", "drain", "3") == codes.REFUSED

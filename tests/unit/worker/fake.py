@@ -49,6 +49,8 @@ class Stream:
     deliver: Deliver
     hello: Hello | None = None
     ended: bool = False
+    held: list[PushFrame] = field(default_factory=list)
+    """The frames that wait for a RELEASE."""
 
     def take(self, frame: PushFrame) -> None:
         self.cluster.take(self, frame)
@@ -210,6 +212,10 @@ class FakeCluster:
         hello = stream.hello
         assert hello is not None
         model = self.models[hello.model]
+        if frame.kind is PushKind.RELEASE:
+            while stream.held:
+                self._gradient(stream, model, hello.rank, stream.held.pop(0))
+            return
         assert model.group_of(frame.block) == hello.group
         self.frames.append((hello.rank, frame.block, frame.step))
         self.payloads.append((frame.block, frame.step, bytes(frame.payload)))
@@ -219,12 +225,17 @@ class FakeCluster:
             model.weights[frame.block] = np.frombuffer(bytes(frame.payload), np.float32)
             model.versions[frame.block] = 0
             stream.reply(BlockFrame(block=frame.block, step=0, version=0, status=BlockStatus.STORED))
-            return
+        elif frame.hold:
+            stream.held.append(frame)
+        else:
+            self._gradient(stream, model, hello.rank, frame)
+
+    def _gradient(self, stream: Stream, model: FakeModel, rank: int, frame: PushFrame) -> None:
         version = model.versions[frame.block]
         if frame.step < version:
             self._answer(stream, model, frame, BlockStatus.DUPLICATE)
         elif frame.step == version:
-            self._contribute(model, hello.rank, frame)
+            self._contribute(model, rank, frame)
         else:
             raise Refusal(Reason.FAR_AHEAD, f"block {frame.block} is at {version}, not {frame.step}")
 
@@ -319,8 +330,10 @@ class FakeCluster:
                 return self._describe_cluster(node)
             if method is Method.STATUS:
                 return pb.NodeStatus(node=node)
-            if method in (Method.GET_STATE, Method.PUT_STATE):
-                raise Refusal(Reason.CONFLICT, "an older server keeps no records", code="UNIMPLEMENTED")
+            if method is Method.GET_STATE:  # The mock keeps no records.
+                return pb.GetStateResponse()
+            if method is Method.PUT_STATE:
+                return pb.PutStateResponse()
             if self.leaders[0][0] != node:
                 raise self.not_leader(0)
             if method is Method.OPEN_SESSION:

@@ -57,16 +57,16 @@ def test_response_that_stalls_mid_frame_breaks_the_lane(monkeypatch: pytest.Monk
 
 
 def test_fallback_to_grpc_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
-    """An older server offers no lane on two streams. Both streams work, and the fallback is logged only once."""
+    """A full server offers no lane on two streams. Both streams work, and the fallback is logged only once."""
 
-    class Older(Call):
+    class Full(Call):
         async def read(self) -> bytes:
             return encode_block(BlockFrame(block=0, step=0, version=0, status=BlockStatus.STREAM_OPEN))
 
     async def main() -> None:
         unreachable = choice.UnreachableLanePorts()
         for _ in range(2):
-            assert await choice.LanePushStream(Older(), ADDRESS, unreachable).receive() is not None
+            assert await choice.LanePushStream(Full(), ADDRESS, unreachable).receive() is not None
 
     asyncio.run(main())
     assert caplog.text.count("go over gRPC") == 1

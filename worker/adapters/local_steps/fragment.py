@@ -148,13 +148,6 @@ class Fragment:
             if future.done():
                 raise
             return {"why": str(error)}
-        except (errors.InvalidArgument, errors.FailedPrecondition):
-            if self._rejected is None:
-                raise
-            # The contribution was not finite, so this worker asked to sit out the round. An older server rejects that
-            # request. Fetch the newest weights instead.
-            self._received = weights = components(self.model).rounds.pull_newest(None)
-            return {"round": weights.version, "counted": False, "excluded": True}
         self._received = done.weights
         return {"round": done.round, "counted": done.counted, "excluded": done.excluded}
 

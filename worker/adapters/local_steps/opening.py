@@ -8,14 +8,12 @@ frozen values is rejected.
 from __future__ import annotations
 
 import contextlib
-import logging
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 from paramserver.common.checksum import digest
-from paramserver.common.conditions import Condition
 from paramserver.common.listing import listed
 from paramserver.model.fragments import FROZEN_PREFIX
 from paramserver.model.spec import Mode, ModelSpec, TensorSpec
@@ -24,8 +22,6 @@ from paramserver.worker.adapters.local_steps.replica import LocalModel, TensorEn
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch
-
-log = logging.getLogger("paramserver.diloco")
 
 _WRAPPERS = frozenset({"module", "_orig_mod", "_checkpoint_wrapped_module"})
 """Name components that PyTorch's wrappers add. Older releases stored them as part of the tensor names."""
@@ -127,15 +123,7 @@ def explaining_frozen(run: str, mark: str, frozen: Sequence[str]) -> Iterator[No
 def open_model(
     client: Client, name: str, tensors: Sequence[TensorSpec], outer: OptimizerSpec, initial: Any, **options: Any
 ) -> Model:
-    """Open or create one fragment. If the servers run an older release, create it without buffers and aliases."""
+    """Open or create one fragment. Buffers and aliases need a model with parameter groups."""
     if any(tensor.buffer or tensor.aliases for tensor in tensors):
-        try:
-            return client.model(name, tensors, optimizer=outer, param_groups=(outer,), initial=initial, **options)
-        except (FailedPrecondition, InvalidArgument) as error:
-            if initial is None or error.condition != Condition.OLDER_SERVER:
-                raise
-            log.warning("%s cannot store buffers, tied names or the digest of frozen parameters: %s", name, error.cause)
-        tensors = [TensorSpec(tensor.name, tensor.shape) for tensor in tensors if not tensor.buffer]
-        if isinstance(initial, Mapping):
-            initial = {tensor.name: initial[tensor.name] for tensor in tensors}
+        options["param_groups"] = (outer,)
     return client.model(name, tensors, optimizer=outer, initial=initial, **options)

@@ -35,7 +35,7 @@ from paramserver.worker.adapters.shares.steps import ShareTarget
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.api.model.rounds import WAITS_SHARE
 from paramserver.worker.cluster.catalogue import Catalogue
-from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
+from paramserver.worker.errors import Gone, InvalidArgument
 from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.push.gradients import Norms
 from paramserver.worker.push.round_buffers import INTEGER_MAX, NO_BUFFERS, Buffers
@@ -195,13 +195,7 @@ class SharedRounds(SharedRank):
         If the round has finished, the result has the keys `round`, `counted` and `excluded`. Otherwise, it has the key
         `why`, which explains the wait. `timeout` limits the pulls that bring all shares to the same version.
         """
-        try:
-            results = self._results(seconds)
-        except (InvalidArgument, FailedPrecondition):
-            if not self._excluded:
-                raise
-            self.pull_newest(timeout)  # Older servers reject a contribution of weight 0, so pull instead.
-            results = [[self.step, False]]
+        results = self._results(seconds)
         if results is None:
             found = self.group.collect(lambda: self._on_loop(self._why()) if self._engine is not None else "")
             return {"why": next(filter(None, found), "")}

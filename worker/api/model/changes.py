@@ -17,12 +17,11 @@ from paramserver.worker.checkpoint.load import GIVE_UP_TIMEOUT_S
 from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.cluster.catalogue import CHANGE_POLL_S, Description
 from paramserver.worker.cluster.locks import Claim
-from paramserver.worker.errors import FailedPrecondition, NotFound, SpecMismatch
+from paramserver.worker.errors import FailedPrecondition, NotFound
 from paramserver.worker.push.initial_values import Initial, RunInThread
 from paramserver.worker.tables.edits import RowEditor
 from paramserver.worker.tables.loading import InitialRows
 from paramserver.worker.tables.names import full_name, places
-from paramserver.worker.transport.refusals import older_server
 
 
 @dataclass
@@ -79,9 +78,6 @@ class ModelChanger:
         self.state = "the change copies the model once its old workers have stopped; a large model needs more time"
         try:
             await apply_change(self.editor, self.new_saver, found, plan, initial, rows, self.aside)
-        except SpecMismatch:  # Only an older leader compares the specs.
-            cause = "changing a model needs named tables, which a server lacks: it runs an older version"
-            raise older_server(cause) from None
         except (FailedPrecondition, NotFound) as error:
             # A save may be running, or a worker was killed during its change. After an outage, two workers may try.
             busy = error.condition in BUSY or turn.lost

@@ -146,16 +146,6 @@ class ModelCreator:
         while True:
             try:
                 return await self._catalogue.create(asked)
-            except FailedPrecondition as error:
-                # Older servers cannot record members. Without their names, the members must start from one scale.
-                shared = [table for table in asked.tables if table.shared]
-                if (
-                    error.feature != "named tables"
-                    or not shared
-                    or any(one.init_scale != table.init_scale for table in shared for one in table.members)
-                ):
-                    raise
-                asked = replace(asked, tables=tuple(replace(table, members=()) for table in asked.tables))
             except SpecMismatch as mismatch:
                 try:
                     found = await self._catalogue.describe(asked.name)

@@ -10,6 +10,7 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
+from paramserver.common.conditions import Condition
 from paramserver.model.spec import WEIGHT_MAX, NonFinite
 from paramserver.wire.frames import PushKind
 from paramserver.worker.api.arguments import check_version
@@ -139,8 +140,9 @@ class ModelRounds:
             )
             try:
                 done = await member.contribute(PushKind.EMPTY, None, 0, weights, patience_s)
-            except (InvalidArgument, FailedPrecondition):
-                if member.model.spec.non_finite is not NonFinite.SKIP:
+            except FailedPrecondition as error:
+                # A leader of 0.12.0 excludes no member while it does not know the features of a node that is down.
+                if error.condition != Condition.OLDER_SERVER or member.model.spec.non_finite is not NonFinite.SKIP:
                     raise
                 member.check()
                 log.warning(

@@ -5,11 +5,10 @@ from __future__ import annotations
 import json
 from unicodedata import normalize
 
-from paramserver.common.conditions import Condition
 from paramserver.common.listing import listed
 from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.bundled.training.events import DataLoaded
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
+from paramserver.worker.errors import InvalidArgument
 
 KEY = "data set"
 _ANY_STEP = 2**62
@@ -23,17 +22,12 @@ def compare(model: Model, source: str, data: DataLoaded, timeout: float) -> str:
     model's outputs, so they raise InvalidArgument.
     """
     steps, names = steps_of(model), [normalize("NFC", one) for one in data.class_names]
-    try:
-        stored = [(one.step, one.rank) for one in steps.get_record(_ANY_STEP, "", 0, timeout)[1] if one.key == KEY]
-        record = steps.get_record(_ANY_STEP, KEY, min(stored)[1], timeout)[0] if stored else None
-        if record is None:
-            own = {"source": source, "digest": data.digest, "classes": names}
-            steps.put_record(KEY, json.dumps(own).encode(), timeout).result()
-            return ""
-    except FailedPrecondition as error:
-        if error.condition == Condition.OLDER_SERVER:  # These servers can train, but cannot store the record.
-            return ""
-        raise
+    stored = [(one.step, one.rank) for one in steps.get_record(_ANY_STEP, "", 0, timeout)[1] if one.key == KEY]
+    record = steps.get_record(_ANY_STEP, KEY, min(stored)[1], timeout)[0] if stored else None
+    if record is None:
+        own = {"source": source, "digest": data.digest, "classes": names}
+        steps.put_record(KEY, json.dumps(own).encode(), timeout).result()
+        return ""
     first = json.loads(record.value)
     trained = f"model {model.spec.name!r} was first trained on {first['source']}"
     if names and first["classes"] and names != first["classes"]:

@@ -13,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Mapping
-from dataclasses import replace
 
 import numpy as np
 import numpy.typing as npt
@@ -140,12 +139,4 @@ def _checkpoint(model: Model, values: Mapping[str, npt.NDArray[np.float32]], ste
 
 
 def _load(model: Model, checkpoint: Checkpoint, timeout: float | None) -> Description:
-    steps = steps_of(model)
-    try:
-        return steps.replace_model(checkpoint, timeout)
-    except FailedPrecondition:
-        if model.spec.param_groups:
-            raise
-        # Older servers do not support records. Retry without the record. The drawback is that a restarted script gets
-        # an error if it loads these weights again.
-        return steps.replace_model(replace(checkpoint, records=()), timeout)
+    return steps_of(model).replace_model(checkpoint, timeout)
