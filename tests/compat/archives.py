@@ -8,6 +8,8 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 UNPACKED = HERE.parents[1] / "build/releases"
+STORED_FLAGS = ("--groups", "2", "--segment-bytes", str(1 << 20))
+"""The flags of the server that wrote the directories in `data-COMMIT.tar.xz` and `runs-COMMIT.tar.xz`."""
 
 
 def unpack(archive, directory):
@@ -17,11 +19,14 @@ def unpack(archive, directory):
         stored.extractall(directory)
 
 
+def releases():
+    """Return the commits of all releases, newest first. The changelog's first section describes the code under test."""
+    sections = re.split(r"^## ", (HERE.parents[1] / "CHANGELOG.md").read_text(), flags=re.MULTILINE)[2:]
+    return [re.search(r"^Commit `(\w+)`", section, re.MULTILINE)[1] for section in sections]
+
+
 def previous_release():
-    """Return the commit of the changelog's second section. The first section describes the code under test."""
-    sections = re.split(r"^## ", (HERE.parents[1] / "CHANGELOG.md").read_text(), flags=re.MULTILINE)[1:]
-    (commit,) = re.findall(r"^Commit `(\w+)`", sections[1], re.MULTILINE)
-    return commit
+    return releases()[0]
 
 
 def environment_of(commit):

@@ -1,67 +1,32 @@
-"""Today's client resumes the jobs of 09949b0c exactly."""
+"""Today's client resumes the stored jobs of earlier releases, and reaches the expected weights."""
 
-from __future__ import annotations
-
-import os
-import subprocess
-import sys
-from pathlib import Path
+import json
 
 import pytest
 
-from paramserver.lab.cluster import Cluster
-from tests.adapters.frameworks.grammar import cases, jobs, stored_by_release
-from tests.compat.archives import UNPACKED, environment_of
-
-ROOT = Path(__file__).parents[3]
+import paramserver
+from paramserver.lab.cluster import Cluster, ServerOptions
+from tests.adapters.frameworks.grammar import stored_by_release
+from tests.compat.archives import HERE, STORED_FLAGS, previous_release, unpack
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
 
-
-def released_environment(commit):
-    """A process with these variables imports the release, and today's helpers of the tests."""
-    older = environment_of(commit)
-    return os.environ | older | {"PYTHONPATH": f"{older['PYTHONPATH']}{os.pathsep}{ROOT}"}
+COMMITS = sorted({previous_release(), *(path.name[5:].removesuffix(".tar.xz") for path in HERE.glob("runs-*.tar.xz"))})
 
 
 @pytest.mark.timeout(300)
-def test_runs_and_tracked_loaders_of_the_release_continue_within_their_epoch(monkeypatch, caplog):
-    monkeypatch.setenv("PARAMSERVER_RESUME", "1")  # `track()` would notice the other command line.
-    environment = released_environment("09949b0c")
-    with Cluster(1) as cluster:
-        servers = cluster.endpoints
-        subprocess.run([sys.executable, stored_by_release.__file__, servers], env=environment, check=True)
-        for crash in stored_by_release.TRACKED_FAILURES:
-            expected = stored_by_release.with_track(f"expected-{crash}", servers)
-            assert stored_by_release.with_track(f"tracked-{crash}", servers) == expected
-        monkeypatch.undo()
-        for at, case in enumerate(stored_by_release.CASES):
-            job = jobs.FRAMEWORKS[case.framework]
-            assert job(case, stored_by_release.options(at, servers))[0] == job(case, None)[0], case
-            assert f"'released-{at}' resumes at step {case.every}" in caplog.text
-
-
-HOME_MADE = """
-import sys
-from paramserver.worker.adapters.pytorch.run import api
-from tests.adapters.frameworks.grammar import cases, jobs
-
-assert api.__file__.startswith(sys.argv[1]), "this is not the released client"
-for form in sys.argv[3:]:
-    options = {"name": form.replace(" ", "-"), "servers": sys.argv[2], "every": 5}
-    with cases.patient():
-        jobs.with_pytorch(cases.Case(carries=form), options, crash=6)
-"""
-
-
-def test_home_made_objects_that_0_6_0_has_stored_continue_exactly(caplog):
-    environment = released_environment("bf8fb775")
-    forms = "one file", "later generators"
-    with Cluster(1) as cluster:
-        subprocess.run(
-            [sys.executable, "-c", HOME_MADE, UNPACKED, cluster.endpoints, *forms], env=environment, check=True
-        )
-        for form in forms:
-            case, options = cases.Case(carries=form), {"name": form.replace(" ", "-"), "servers": cluster.endpoints}
-            assert jobs.with_pytorch(case, options) == (jobs.with_pytorch(case, None)[0], 5)
-    assert [one.getMessage().partition("' ")[2] for one in caplog.records] == ["resumes at step 5"] * 2
+@pytest.mark.parametrize("form", ["log", pytest.param("snapshots", marks=pytest.mark.long)])
+@pytest.mark.parametrize("commit", COMMITS)
+def test_runs_tracked_loaders_and_shared_tables_of_a_release_continue(commit, form, tmp_path, caplog):
+    """PyTorch rounds differently on other processors. A wrong batch or random number exceeds the tolerance by far."""
+    unpack(HERE / f"runs-{commit}.tar.xz", tmp_path)
+    expected = json.loads((tmp_path / "expected.json").read_text())
+    with Cluster(1, folder=tmp_path / form, options=ServerOptions(flags=STORED_FLAGS)) as cluster:
+        # A job that started again from step 0 would reach the same weights.
+        with paramserver.connect(cluster.endpoints, timeout=100) as client:
+            for name in expected.keys() & stored_by_release.TRACKED.keys():
+                assert client.model(name).pull().version == stored_by_release.TRACKED[name]
+        found = stored_by_release.read(cluster.endpoints, expected)
+    for name in expected.keys() & stored_by_release.RUNS.keys():
+        assert f"{name!r} resumes at step {stored_by_release.RUNS[name].every}" in caplog.text
+    assert found == {name: pytest.approx(weights, abs=1e-5) for name, weights in expected.items()}

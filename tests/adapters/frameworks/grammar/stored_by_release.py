@@ -1,17 +1,17 @@
-"""Jobs that fail under a released client, so that a test can resume them. Usage: stored_by_release.py SERVERS"""
+"""The jobs in `runs-COMMIT.tar.xz`. That release ran `write`, and the tests resume the jobs with `read`."""
 
 from __future__ import annotations
 
 import contextlib
-import sys
+import os
 from unittest import mock
 
 import torch
 
 import paramserver.torch
-from tests.adapters.frameworks.grammar import data, jobs
+from tests.adapters.frameworks.grammar import cases, data, jobs
 from tests.adapters.frameworks.grammar.cases import Case
-from tests.adapters.torch.runs import Crash, digest
+from tests.adapters.torch.runs import Crash
 
 CASES = [
     Case(sampler="generator", augments=True, optimizer="AdamW with a schedule"),
@@ -23,11 +23,22 @@ CASES = [
     Case("Lightning", sampler="stream"),
     Case("Trainer", augments=True),
 ]
-TRACKED_FAILURES = (4, 6)
+RUNS = {f"released-{at}": case for at, case in enumerate(CASES)}
+RUNS |= {form.replace(" ", "-"): Case(carries=form) for form in ("one file", "later generators")}
+TRACKED = {"tracked-4": 4, "tracked-6": 6}
+"""The step at which each job with a tracked loader fails."""
 
 
-def options(at, servers):
-    return {"name": f"released-{at}", "servers": servers, "every": CASES[at].every}
+def flat(parameters):
+    return torch.nn.utils.parameters_to_vector(parameters).tolist()
+
+
+def with_run(name, servers, crash=None):
+    case = RUNS[name]
+    with cases.patient(), mock.patch.object(jobs, "digest", flat):
+        return jobs.FRAMEWORKS[case.framework](
+            case, {"name": name, "servers": servers, "every": case.every}, crash=crash
+        )[0]
 
 
 def with_track(name, servers, crash=None, case=CASES[2]):
@@ -43,13 +54,43 @@ def with_track(name, servers, crash=None, case=CASES[2]):
                     optimizer.zero_grad()
                     net(batch).square().mean().backward()
                     optimizer.step()
-    return digest(net.parameters())
+    return flat(net.parameters())
 
 
-if __name__ == "__main__":
-    assert not hasattr(paramserver.torch.Run, "boundary"), "this is not the released client"
-    for at, case in enumerate(CASES):
-        with mock.patch("paramserver.worker.adapters.pytorch.run.job.CLOSE_S", 60):  # This is the path in that release.
-            jobs.FRAMEWORKS[case.framework](case, options(at, sys.argv[1]), crash=6)
-    for crash in TRACKED_FAILURES:
-        with_track(f"tracked-{crash}", sys.argv[1], crash)
+def with_shared_tables(name, servers):
+    """Subtract 1 from a row of two tables that share storage, and return both rows."""
+    names = ("user", "item")
+    configs = [{"name": one, "num_embeddings": 9, "embedding_dim": 1} for one in names]
+    net, keys = paramserver.torch.EmbeddingCollection(configs), {one: torch.tensor([3]) for one in names}
+    sgd = torch.optim.SGD(net.parameters(), 1.0)
+    with paramserver.torch.DistributedOptimizer(sgd, net, name=name, servers=servers) as optimizer:
+        for _ in range(optimizer.model.step, optimizer.model.step + 1):
+            sum(net(keys).values()).sum().backward()
+            optimizer.step()
+        with torch.no_grad():
+            return [row.item() for row in net(keys).values()]
+
+
+NAMES = [*RUNS, *TRACKED, "shared-tables"]
+
+
+def write(servers, names=NAMES):
+    for name in names:
+        if name in RUNS:
+            with_run(name, servers, crash=6)
+        elif name in TRACKED:
+            with_track(name, servers, TRACKED[name])
+        else:
+            with_shared_tables(name, servers)
+
+
+def resume(name, servers):
+    if name in RUNS:
+        return with_run(name, servers)
+    with mock.patch.dict(os.environ, PARAMSERVER_RESUME="1"):  # The job would notice the other command line.
+        return with_track(name, servers) if name in TRACKED else with_shared_tables(name, servers)
+
+
+def read(servers, names=NAMES):
+    """Resume each job, and return its final parameters."""
+    return {name: resume(name, servers) for name in names}
