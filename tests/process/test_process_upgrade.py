@@ -5,7 +5,9 @@ from __future__ import annotations
 import hashlib
 import re
 import sys
+import threading
 from collections.abc import Mapping
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import numpy as np
@@ -17,6 +19,7 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.processes.child import Child
 from paramserver.worker import Model
 from tests.compat.archives import UNPACKED, environment_of, previous_release
+from tests.process import counting_worker
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
@@ -58,13 +61,9 @@ def test_fault_33_rolling_upgrade_with_old_and_new_workers(tmp_path: Path) -> No
             model = client.model("upgraded", ZEROS, optimizer=optimizer, ranks=2, rank=1, initial=ZEROS)
             train(model, STAGE)
             for node in cluster.servers:
-                healthy = cluster.command("health", "--wait", "60", "--without", str(node))
-                assert healthy.returncode == 0, healthy.stdout + healthy.stderr
-                replaced = cluster.servers[node]
-                assert replaced.terminate(60) == 0
+                stop(cluster, node)
                 train(model, STAGE)
-                cluster.servers[node] = Child(replaced.name, replaced.command, replaced.log)
-                cluster.start_server(node)
+                start_upgraded(cluster, node)
                 train(model, STAGE)
             assert model.step == STEPS
             assert digest(model.pull()["w"]) == reference_digest()
@@ -73,6 +72,47 @@ def test_fault_33_rolling_upgrade_with_old_and_new_workers(tmp_path: Path) -> No
         assert final_digest(start_worker(cluster, "afterwards", 1, older)) == reference_digest()
         assert {server.code for server in cluster.servers.values()} == {None}
         assert "healing:" not in logs_of(cluster)
+
+
+@pytest.mark.timeout(400)
+def test_tables_count_every_event_once_while_old_and_new_workers_push_through_an_upgrade(tmp_path: Path) -> None:
+    """Rank 0 runs the previous release. All ranks push to a synchronous and an asynchronous model without a pause."""
+    older, ending = environment_of(previous_release()), threading.Event()
+    options = ServerOptions(flags=(*SMALL.flags, *CALM), environment=older)
+    with (
+        ThreadPoolExecutor(counting_worker.RANKS) as threads,
+        Cluster(folder=tmp_path / "cluster", options=options) as cluster,
+        paramserver.connect(cluster.endpoints, timeout=200) as client,
+    ):
+        steps = [0] * counting_worker.RANKS
+
+        def work(rank: int) -> None:
+            for step in counting_worker.count(client, rank, ending.is_set):
+                steps[rank] = step
+
+        def await_steps() -> None:
+            goal = max(steps) + STAGE
+            cluster.wait_for(lambda: max(steps) >= goal or any(one.done() for one in workers), "steps", 200)
+            assert [one.result() for one in workers if one.done()] == []
+
+        command = [sys.executable, counting_worker.__file__, cluster.endpoints, str(UNPACKED)]
+        old_worker = cluster.start_child("old worker", command, older)
+        workers = [threads.submit(work, rank) for rank in range(1, counting_worker.RANKS)]
+        for node in cluster.servers:
+            await_steps()
+            stop(cluster, node)
+            await_steps()
+            start_upgraded(cluster, node)
+        assert cluster.command("health", "--strict", "--wait", "100", timeout_s=200).returncode == 0
+        await_steps()
+        ending.set()
+        for worker in workers:
+            worker.result()
+        assert old_worker.wait(200) == 0, old_worker.last_words()
+        expected = [counting_worker.position_after(max(steps))] * counting_worker.RANKS
+        for name in counting_worker.MODES:
+            assert (counting_worker.counts(client.model(name)) == expected).all()
+            assert [client.model(name, rank=rank).position for rank in range(counting_worker.RANKS)] == expected
 
 
 @pytest.mark.long
@@ -89,12 +129,9 @@ def test_a_rolling_upgrade_moves_nothing_in_a_well_placed_cluster(tmp_path: Path
         optimizer = paramserver.momentum(RATE, MOMENTUM)
         model = client.model("upgraded", ZEROS, optimizer=optimizer, ranks=1, rank=0, initial=ZEROS)
         before = replicas_of(cluster)
-        for node, replaced in tuple(cluster.servers.items()):
-            healthy = cluster.command("health", "--wait", "60", "--without", str(node))
-            assert healthy.returncode == 0, healthy.stdout + healthy.stderr
-            assert replaced.terminate(60) == 0
-            cluster.servers[node] = Child(replaced.name, replaced.command, replaced.log)
-            cluster.start_server(node)
+        for node in cluster.servers:
+            stop(cluster, node)
+            start_upgraded(cluster, node)
             train(model, STAGE)
         train(model, STEPS - model.step)
         assert digest(model.pull()["w"]) == reference_digest()
@@ -105,6 +142,18 @@ def test_a_rolling_upgrade_moves_nothing_in_a_well_placed_cluster(tmp_path: Path
         cluster.kill(6)
         cluster.wait_for(lambda: "moving the replicas of node 6" in logs_of(cluster), "the repair", 120)
         assert set(re.findall(r"healing: (moving .* node \d)", logs_of(cluster))) == {"moving the replicas of node 6"}
+
+
+def stop(cluster: Cluster, node: int) -> None:
+    healthy = cluster.command("health", "--wait", "100", "--without", str(node), timeout_s=200)
+    assert healthy.returncode == 0, healthy.stdout + healthy.stderr
+    assert cluster.servers[node].terminate(60) == 0
+
+
+def start_upgraded(cluster: Cluster, node: int) -> None:
+    replaced = cluster.servers[node]
+    cluster.servers[node] = Child(replaced.name, replaced.command, replaced.log)
+    cluster.start_server(node)
 
 
 def replicas_of(cluster: Cluster) -> dict[int, set[int]]:
