@@ -1,10 +1,9 @@
-"""Records the commands, flags, environment variables and metrics of releases in tests/compat/surface.txt.
+"""Records the commands, flags, environment variables and metrics of the previous release in tests/compat/surface.txt.
 
-    python -m tools.surface COMMIT...     add the names of these releases, oldest first
-    python -m tools.surface               print the names of the source tree in the current directory
+    python -m tools.surface COMMIT     add the names of this release
+    python -m tools.surface            print the names of the source tree in the current directory
 
-Each line of the record begins with the first release that had the name. A test fails if one of them disappears. Lines
-are never removed, and a new name needs no line until it is released.
+A test fails if a recorded name disappears. A new name needs no line until it is released.
 """
 
 from __future__ import annotations
@@ -12,7 +11,6 @@ from __future__ import annotations
 import argparse
 import ast
 import contextlib
-import importlib
 import io
 import os
 import re
@@ -27,11 +25,6 @@ from unittest.mock import patch
 ROOT = Path(__file__).resolve().parents[1]
 RECORD = ROOT / "tests/compat/surface.txt"
 VARIABLE = re.compile(r"PARAMSERVER_[A-Z0-9_]+")
-SCRAPES = {
-    "tests.unit.server.observe.metrics_helpers": "full_scrape",
-    "tests.unit.observe.test_observe_metrics": "everything",
-}
-"""The function that renders every metric of a server, today and in earlier releases."""
 
 
 def commands() -> dict[str, tuple[Any, ...]]:
@@ -59,7 +52,7 @@ def command_line() -> Iterator[str]:
                     yield f"flag {command} {name}{' VALUE' * (flag.convert is not None)}"
             if getattr(flag, "environment", ""):
                 yield f"variable {command} {flag.environment}"
-            elif command == "server" and hasattr(server, "elsewhere"):
+            elif command == "server":
                 with patch.dict(os.environ, {(name := f"PARAMSERVER_{flag.key.upper()}"): os.devnull}, clear=True):
                     settings, _ = server.elsewhere(argparse.Namespace(config=server.flags.NO_VALUE))
                 if flag.key in settings:
@@ -80,9 +73,12 @@ def named_variables(root: Path) -> set[str]:
     return {word for word in words if isinstance(word, str) and VARIABLE.fullmatch(word)}
 
 
-def metrics(root: Path) -> Iterator[str]:
+def metrics() -> Iterator[str]:
     """Yield each metric of the servers and of `paramserver serve`, with its type, and each of its labels."""
     import prometheus_client
+
+    from paramserver.serving.figures import Figures
+    from tests.unit.server.observe.metrics_helpers import full_scrape
 
     families: list[Any] = []
 
@@ -91,25 +87,19 @@ def metrics(root: Path) -> Iterator[str]:
         return b""
 
     with patch.object(prometheus_client, "generate_latest", collect):
-        for module, function in SCRAPES.items():
-            if (root / f"{module.replace('.', '/')}.py").exists():
-                getattr(importlib.import_module(module), function)()
-    if (root / "paramserver/serving/figures.py").exists():
-        from paramserver.serving.figures import Figures
-
-        for collector in Figures("model")._registry._collector_to_names:
-            for family in collector.collect():
-                vars(family)["_labelnames"] = getattr(collector, "_labelnames", ())
-                families.append(family)
+        full_scrape()
+    for collector in Figures("model")._registry._collector_to_names:
+        for family in collector.collect():
+            vars(family)["_labelnames"] = getattr(collector, "_labelnames", ())
+            families.append(family)
     for family in families:
         yield f"metric {family.name} {family.type}"
         labels = {*family._labelnames, *(label for sample in family.samples for label in sample.labels)}
         yield from (f"label {family.name} {label}" for label in labels)
 
 
-def recorded() -> dict[str, str]:
-    """Return each released name, with the first release that had it."""
-    return {name: commit for commit, _, name in (line.partition(" ") for line in RECORD.read_text().splitlines())}
+def recorded() -> set[str]:
+    return set(RECORD.read_text().splitlines())
 
 
 def record(commit: str) -> None:
@@ -118,12 +108,11 @@ def record(commit: str) -> None:
         subprocess.run(["tar", "-x"], input=archive, cwd=directory, check=True)
         environment = os.environ | {"PYTHONPATH": directory}
         names = subprocess.check_output([sys.executable, "-P", __file__], cwd=directory, env=environment, text=True)
-    known = dict.fromkeys(names.splitlines(), commit) | recorded()
-    RECORD.write_text("".join(f"{known[name]} {name}\n" for name in sorted(known)))
+    RECORD.write_text("".join(f"{name}\n" for name in sorted(recorded() | set(names.splitlines()))))
 
 
 if __name__ == "__main__":
-    for release in sys.argv[1:]:
-        record(release)
-    if not sys.argv[1:]:
-        print(*sorted({*command_line(), *variables(Path.cwd()), *metrics(Path.cwd())}), sep="\n")
+    if sys.argv[1:]:
+        record(*sys.argv[1:])
+    else:
+        print(*sorted({*command_line(), *variables(Path.cwd()), *metrics()}), sep="\n")

@@ -1,13 +1,13 @@
-"""No command, flag, environment variable or metric of any release disappears. `tools/surface.py` records them."""
+"""No command, flag, environment variable or metric of the previous release disappears (`tools/surface.py`)."""
 
 from paramserver.cli import flags
 from tools import surface
 
 
 def missing(names, kinds):
-    released = {name: commit for name, commit in surface.recorded().items() if name.startswith(kinds)}
+    released = {name for name in surface.recorded() if name.startswith(kinds)}
     assert released
-    return [f"{name} (since {released[name]})" for name in sorted(released.keys() - set(names))]
+    return sorted(released - set(names))
 
 
 def test_released_commands_flags_and_variables_remain():
@@ -16,12 +16,12 @@ def test_released_commands_flags_and_variables_remain():
 
 
 def test_released_metrics_keep_their_types_and_labels():
-    assert missing(surface.metrics(surface.ROOT), ("metric", "label")) == []
+    assert missing(surface.metrics(), ("metric", "label")) == []
 
 
 def test_a_removed_flag_and_its_variable_are_noticed(monkeypatch):
     monkeypatch.setattr(flags, "TLS", flags.TLS[1:])
     assert missing(surface.command_line(), ("flag model show", "variable model show")) == [
-        "flag model show --tls-ca VALUE (since 8a74d9f)",
-        "variable model show PARAMSERVER_TLS_CA (since 8a74d9f)",
+        "flag model show --tls-ca VALUE",
+        "variable model show PARAMSERVER_TLS_CA",
     ]
