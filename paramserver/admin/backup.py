@@ -82,6 +82,7 @@ from paramserver.worker.publish.runs.reader import read_bytes
 from paramserver.worker.publish.runs.store import Link
 from paramserver.worker.publish.subscriber import Subscriber
 from paramserver.worker.tables.edits import RowEditor
+from paramserver.worker.transport.retry import Backoff, BackoffOptions
 
 T = TypeVar("T")
 
@@ -90,8 +91,9 @@ LEADER_S = 30.0
 POLL_S = 0.25
 CUTS_MAX = 5
 """How many cuts are tried. A cut becomes unusable if a model is deleted or loaded while it is read."""
-PATIENCE_S, RETRY_S = 60.0, 1.0
-"""How long to retry a model that another client is saving or loading, and the pause between attempts."""
+PATIENCE_S = 60.0
+"""How long to retry a model that another client is saving or loading."""
+BACKOFF = BackoffOptions(first_ms=500, most_ms=1000)
 
 
 def part_digests(checkpoint: Checkpoint, spec: ModelSpec, parts: int) -> dict[int, tuple[int, str]]:
@@ -161,6 +163,7 @@ def _patiently(admin: Admin, name: str, work: Callable[[], T], report: BackupPro
     a lease on it.
     """
     until, told = admin.clock.monotonic() + PATIENCE_S, False
+    backoff = Backoff(BACKOFF)
     while True:
         try:
             return work()
@@ -172,7 +175,7 @@ def _patiently(admin: Admin, name: str, work: Callable[[], T], report: BackupPro
             if not told:
                 report.line(f"{name} is waiting: {busy.cause}")
             told = True
-            admin.clock.sleep(RETRY_S)
+            admin.clock.sleep(backoff.next_s())
 
 
 # --- create

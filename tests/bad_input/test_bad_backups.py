@@ -184,8 +184,10 @@ def test_backup_retries_while_another_save_is_running() -> None:
     """The backup reports a conflicting save once and retries until its timeout. It does not retry other errors."""
     report, busy = Mock(), FailedPrecondition("version 3 of model 'm' is being saved by another")
     busy.condition = Condition.PINNED
-    with patch.object(backup, "RETRY_S", 0):
-        assert backup._patiently(Mock(clock=time), "m", Mock(side_effect=[busy, busy, 7]), report) == 7
+    clock = Mock(monotonic=Mock(return_value=0.0))
+    assert backup._patiently(Mock(clock=clock), "m", Mock(side_effect=[busy, busy, busy, 7]), report) == 7
+    first_s, *later_s = (call.args[0] for call in clock.sleep.call_args_list)
+    assert 0 < first_s <= 0.5 <= min(later_s) <= max(later_s) <= 1.0
     report.line.assert_called_once_with(f"m is waiting: {busy.cause}")
     with patch.object(backup, "PATIENCE_S", -1), pytest.raises(FailedPrecondition, match="is being saved"):
         backup._patiently(Mock(clock=time), "m", Mock(side_effect=busy), report)

@@ -28,11 +28,12 @@ from paramserver.worker.cluster.companions import store_spec, stores_in
 from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.concurrency.tasks import with_background
 from paramserver.worker.errors import FailedPrecondition, Gone, NotFound
+from paramserver.worker.transport.retry import Backoff, BackoffOptions
 
 KEY = "shared"
 ATTEMPTS_MAX = 12
 """The maximum number of attempts to save. Each attempt pins a step about twice as far ahead as the previous attempt."""
-_RETRY_S = 0.05
+_BACKOFF = BackoffOptions(first_ms=25, most_ms=50)
 
 
 class _Passed(Exception):
@@ -88,6 +89,7 @@ async def _read(
         renewing = [] if held is None else [saver().keep(*held)]
         reading = saver().read(model, pin, progress, rates, exact=exact, release=False)
         checkpoint = await with_background(reading, *renewing)
+        backoff = Backoff(_BACKOFF)
         while True:
             arrives = held is not None and checkpoint.step == pin.step
             if held is not None and arrives and await saver().lowest_version(held[0]) >= held[1].step:
@@ -100,7 +102,7 @@ async def _read(
             except (_Passed, Gone):
                 if not arrives:
                     raise
-                await asyncio.sleep(_RETRY_S)
+                await asyncio.sleep(backoff.next_s())
     if state is not None and state[0] == checkpoint.step and any(one.step < state[0] for one in checkpoint.records):
         # The ranks store their records after the weights but before the shared state, so the first read was too early.
         if len(records := await saver().records(model, checkpoint.step)) < len(checkpoint.records):

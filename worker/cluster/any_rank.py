@@ -15,10 +15,11 @@ from paramserver.common.listing import listed
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.rank_lease import claim_free, is_kept_by_this_process
 from paramserver.worker.errors import RankTaken
+from paramserver.worker.transport.retry import Backoff, BackoffOptions
 
 log = logging.getLogger("paramserver")
 
-RETRY_S = 0.25
+BACKOFF = BackoffOptions(first_ms=125, most_ms=250)
 
 Claim = Callable[[int], Awaitable[None]]
 
@@ -39,6 +40,7 @@ async def claim_any(
 async def _claim_unless_alive(claim: Claim, rank: int) -> None:
     """Wait for the lease of a dead holder to end. Raises RankTaken if the holder renews it."""
     left_ms, extensions = math.inf, 0
+    backoff = Backoff(BACKOFF)
     while True:
         try:
             return await claim(rank)
@@ -47,7 +49,7 @@ async def _claim_unless_alive(claim: Claim, rank: int) -> None:
             left_ms, extensions = taken.lease_ends_ms, extensions + (taken.lease_ends_ms > left_ms)
             if extensions > 1:
                 raise
-        await asyncio.sleep(RETRY_S)
+        await asyncio.sleep(backoff.next_s())
 
 
 def report(

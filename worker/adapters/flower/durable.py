@@ -38,11 +38,12 @@ from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, RankTaken
 from paramserver.worker.publish.publisher import Publisher, discard_parts, read_stored
 from paramserver.worker.publish.subscriber import Weights
+from paramserver.worker.transport.retry import Backoff, BackoffOptions
 from paramserver.worker.types.spec import check_name
 
 FORMAT = 3
 HISTORIES = ("train_metrics_clientapp", "evaluate_metrics_clientapp", "evaluate_metrics_serverapp")
-RETRY_S = 0.5
+BACKOFF = BackoffOptions(first_ms=250, most_ms=500)
 KEEP_ROUNDS = 2
 
 _started: set[tuple[str, str]] = set()
@@ -222,6 +223,7 @@ class Durable(Strategy):
     @contextlib.contextmanager
     def _publisher(self, client: Client, name: str, keep: int = KEEP_ROUNDS) -> Iterator[Publisher]:
         end, reported = time.monotonic() + self._wait_s, False
+        backoff = Backoff(BACKOFF)
         while True:
             try:
                 publisher = Publisher(client, name, non_finite=self._non_finite, keep=keep)
@@ -232,7 +234,7 @@ class Durable(Strategy):
                 if not reported:
                     log(INFO, "Waiting up to %g s, because %s", self._wait_s, taken.cause)
                 reported = True
-                time.sleep(RETRY_S)
+                time.sleep(backoff.next_s())
         with publisher:
             yield publisher
 

@@ -10,10 +10,11 @@ import socket
 from collections.abc import Awaitable, Callable
 
 from paramserver.worker.errors import RankTaken
+from paramserver.worker.transport.retry import Backoff, BackoffOptions
 
 log = logging.getLogger("paramserver")
 
-RETRY_S = 0.25
+BACKOFF = BackoffOptions(first_ms=125, most_ms=250)
 EXPIRY_S = 5.0
 """The time that the servers may need to free a rank after its lease has expired."""
 
@@ -32,6 +33,7 @@ async def claim_when_free(
     because a restarted container has the same host name and process id as before.
     """
     now_s, deadline_s = asyncio.get_running_loop().time, None
+    backoff = Backoff(BACKOFF)
     while True:
         try:
             return await claim()
@@ -47,7 +49,7 @@ async def claim_when_free(
                 deadline_s = now_s() + wait_s
             if deadline_s is None or now_s() > deadline_s:
                 raise
-        await asyncio.sleep(RETRY_S)
+        await asyncio.sleep(backoff.next_s())
 
 
 def _has_exited(name: str) -> bool:

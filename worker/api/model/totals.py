@@ -15,8 +15,9 @@ from paramserver.worker.errors import Unavailable
 from paramserver.worker.pull.puller import PulledBlock
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.tables.names import places
+from paramserver.worker.transport.retry import Backoff, BackoffOptions
 
-RETRY_S = 0.1
+BACKOFF = BackoffOptions(first_ms=50, most_ms=100)
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,12 +40,13 @@ def start_totals(handle: Handle, timeout: float | None) -> Future[Totals]:
 
     async def work(engine: Engine) -> Totals:
         optimizers = {name: place.spec.optimizer for name, place in places(engine.model.spec.tables).items()}
+        backoff = Backoff(BACKOFF)
         while True:
             blocks = (await engine.block_states()).values()
             rows = await _rows(engine, {one.source for one in blocks}) if optimizers else {}
             if rows is not None:
                 return Totals(_pushes(engine, blocks), rows, optimizers)
-            await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(backoff.next_s())
 
     return handle.calls.start(handle.following.read((), work), timeout, f"totals of {handle.name!r}", handle.engine.why)
 

@@ -18,13 +18,13 @@ from typing import TypeVar
 from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.environment import SERVERS, SESSION
 from paramserver.worker.errors import RankTaken
-from paramserver.worker.transport.retry import TIMEOUT_S
+from paramserver.worker.transport.retry import TIMEOUT_S, Backoff, BackoffOptions
 
 log = logging.getLogger("paramserver")
 
 T = TypeVar("T")
 
-_RETRY_S = 0.25
+_BACKOFF = BackoffOptions(first_ms=125, most_ms=250)
 _EXPIRY_S = 10.0
 """The time that the servers may need to free a rank after its lease has expired."""
 
@@ -78,6 +78,7 @@ def once_free(open_model: Callable[[], T]) -> T:
     """
     left_ms = deadline = math.inf
     extensions = 0
+    backoff = Backoff(_BACKOFF)
     while True:
         try:
             return open_model()
@@ -91,4 +92,4 @@ def once_free(open_model: Callable[[], T]) -> T:
             if extended or left_ms == math.inf:
                 deadline = time.monotonic() + taken.lease_ends_ms / 1000 + _EXPIRY_S
             left_ms = taken.lease_ends_ms
-            time.sleep(_RETRY_S)
+            time.sleep(backoff.next_s())

@@ -14,11 +14,12 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from paramserver.worker.adapters.pytorch.run.job.ballots import ALONE, SKIPPED, Ballots
-from paramserver.worker.adapters.pytorch.run.job.uploads import RETRY_S, may_pass
+from paramserver.worker.adapters.pytorch.run.job.uploads import BACKOFF, may_pass
 from paramserver.worker.adapters.pytorch.run.store.upload import Destination, Draft, Label
 from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument, ParameterServerError, ResourceExhausted
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs.history import BEST, Version
+from paramserver.worker.transport.retry import Backoff
 from paramserver.worker.types.spec import check_name
 
 log = logging.getLogger("paramserver")
@@ -126,6 +127,7 @@ class Milestones:
 
         resumable = group.decide(stored)
         draft = replace(copy(group), label=label, resumable=False) if resumable is None else None
+        backoff = Backoff(BACKOFF)
         while True:
             try:
                 to.rename(to.watch(group), label) if draft is None else to.upload(to.watch(group), draft)
@@ -136,7 +138,7 @@ class Milestones:
                     raise
                 if group.leads:
                     log.warning("run %r could not store %r, and tries again: %s", to.name, label.names[0], error.cause)
-                time.sleep(RETRY_S)
+                time.sleep(backoff.next_s())
 
     def unchanged(self) -> bool:
         """Return, at one boundary only, whether this rank still has the weights of `label`."""

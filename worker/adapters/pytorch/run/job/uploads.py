@@ -15,10 +15,11 @@ from paramserver.worker.environment import GRACE
 from paramserver.worker.errors import InvalidArgument, NotFound, ParameterServerError, RankTaken, ResourceExhausted
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs.history import KEEP
+from paramserver.worker.transport.retry import Backoff, BackoffOptions
 
 log = logging.getLogger("paramserver")
 
-RETRY_S = 0.5
+BACKOFF = BackoffOptions(first_ms=250, most_ms=500)
 ASSUMED_GRACE_S = 10.0
 """The grace period without the launcher. This is Docker's, which is shorter than those of torchrun and Kubernetes."""
 
@@ -80,10 +81,11 @@ class Uploads:
 
     def finish(self, group: WorkerGroup, deadline: float) -> None:
         """Wait for the current upload, and repeat it until it succeeds or the deadline has passed."""
+        backoff = Backoff(BACKOFF)
         while (upload := self.current) is not None:
             self.collect()
             if self.error and group.decide(lambda: time.monotonic() < deadline):
-                time.sleep(RETRY_S)
+                time.sleep(backoff.next_s())
                 self.begin(replace(upload.draft, following=None))
 
     def collect(self) -> None:
