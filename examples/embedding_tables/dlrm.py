@@ -93,8 +93,7 @@ def opened(path: Path) -> Iterator[io.TextIOWrapper]:
             if (member := next(data, None)) is None:
                 raise ValueError("the archive has no training data")
             file = tar.extractfile(member)
-        wide = file.peek(2)[:2] in (b"\xff\xfe", b"\xfe\xff")
-        yield io.TextIOWrapper(file, "utf-16" if wide else "utf-8-sig", errors="replace")
+        yield io.TextIOWrapper(file, "utf-8-sig")
 
 
 class Samples:
@@ -274,6 +273,8 @@ def main() -> None:
                 samples = Samples(itertools.islice(file, options.lines), options.rows)
         except (EOFError, zlib.error, lzma.LZMAError, tarfile.TarError, zipfile.BadZipFile) as error:
             parser.error(f"{options.file}: cannot decompress it, so it may be corrupt: {error}")
+        except UnicodeDecodeError as error:
+            parser.error(f"{options.file}: {error}; save it again with the encoding UTF-8")
         except (OSError, ValueError, csv.Error) as error:
             parser.error(f"{options.file}: {error}")
         train(samples, options)

@@ -5,5 +5,6 @@
 - `checksum`: CRC32C checksums and xxh3 digests.
 - `instances`: a thread-safe search for the instances of a class.
 - `textfiles`, `file_names`, `scratch_file`: reading text files, and naming and writing temporary files.
+- `delimited`: the reader of CSV files.
 - `allocator`, `trimming`, `polling`: tuning of malloc and of the asyncio event loop.
 """

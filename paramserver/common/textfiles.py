@@ -1,29 +1,26 @@
 """Reads text files that users provide, and reports the position of any encoding error.
 
-A file may be in UTF-8, UTF-16 or UTF-32, and may use any line endings. Only UTF-32 needs a byte-order mark.
+A file must be in UTF-8. It may begin with a byte-order mark, and may use any line endings.
 """
 
 from __future__ import annotations
 
-import codecs
 import os
 import re
 import stat
 from pathlib import Path
 
 BYTES_MAX = 256 << 20
-_MARKS = (
-    # The UTF-32 mark starts with the UTF-16 mark, so it must be tested first.
-    (codecs.BOM_UTF32_LE, "utf-32-le"),
-    (codecs.BOM_UTF32_BE, "utf-32-be"),
-    (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF16_LE, "utf-16-le"),
-    (codecs.BOM_UTF16_BE, "utf-16-be"),
-)
+ENCODING = "utf-8-sig"
+_SAVE = "save it again with the encoding UTF-8"
 
 
 class TextFileError(ValueError):
-    """A file cannot be read as text. The message gives the position and the reason, but not the file name."""
+    """A file cannot be read as text. The cause gives the position and the reason, but not the file name."""
+
+    def __init__(self, cause: str, hint: str = "") -> None:
+        super().__init__(f"{cause}; {hint}" if hint else cause)
+        self.cause, self.hint = cause, hint
 
 
 def read_text(path: str | os.PathLike[str], bytes_max: int = BYTES_MAX) -> str:
@@ -43,18 +40,25 @@ def read_text(path: str | os.PathLike[str], bytes_max: int = BYTES_MAX) -> str:
 
 def decoded(data: bytes) -> str:
     r"""Decode `data` and convert its line endings to \\n. Raise TextFileError if it cannot be decoded."""
-    encoding, start = encoding_of(data)
     try:
-        text = data[start:].decode(encoding)
+        text = data.decode(ENCODING)
     except UnicodeDecodeError as error:
-        at = start + error.start
-        before = data[start:at].decode(encoding)
-        line, column = before.count("\n") + 1, len(before) - (before.rfind("\n") + 1) + 1
-        raise TextFileError(
-            f"line {line}, column {column} (byte {at}): 0x{data[at]:02x} is not valid {encoding.upper()}; "
-            "save it again with the encoding UTF-8"
-        ) from None
+        raise not_utf8(error) from None
+    check_no_nul(text)
     return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def not_utf8(error: UnicodeDecodeError, lines_before: int = 0) -> TextFileError:
+    """Return the error for a byte that cannot be decoded. `lines_before` lines precede the bytes in `error`."""
+    line = lines_before + len(error.object[: error.start + 1].splitlines())
+    cause = f"line {line}: byte 0x{error.object[error.start]:02x} is not valid UTF-8"
+    return TextFileError(f"{cause}, so the file may be in UTF-16 or Windows-1252", _SAVE)
+
+
+def check_no_nul(text: str) -> None:
+    """Raise TextFileError if `text` has a NUL. UTF-16 without a byte-order mark is often valid UTF-8 with NULs."""
+    if "\0" in text:
+        raise TextFileError("it has NUL bytes, so the file may be in UTF-16 or binary", _SAVE)
 
 
 def typeset(text: str) -> str:
@@ -67,15 +71,3 @@ def typeset(text: str) -> str:
         return ""
     line = text.count("\n", 0, found.start()) + 1
     return f"; line {line} has {'a no-break space' if found[0] == chr(0xA0) else found[0]}: retype it as plain ASCII"
-
-
-def encoding_of(data: bytes) -> tuple[str, int]:
-    """Return the encoding and the offset at which the text starts."""
-    for mark, encoding in _MARKS:
-        if data.startswith(mark):
-            return encoding, len(mark)
-    # The supported files start with an ASCII character and contain no NUL. So a zero byte among the first two bytes
-    # indicates UTF-16.
-    if len(data) >= 2 and not len(data) % 2 and (data[0] == 0) != (data[1] == 0):
-        return ("utf-16-be" if data[0] == 0 else "utf-16-le"), 0
-    return "utf-8", 0

@@ -44,12 +44,10 @@ def check(path: Path, *flags: str, **variables: str) -> subprocess.CompletedProc
     [
         VALID_CONFIG.encode(),
         b"\xef\xbb\xbf" + VALID_CONFIG.replace("\n", "\r\n").encode(),
-        VALID_CONFIG.encode("utf-16"),
-        VALID_CONFIG.replace("\n", "\r\n").encode("utf-16-le"),
     ],
-    ids=["UTF-8", "BOM and CRLF", "UTF-16", "UTF-16 without a mark"],
+    ids=["UTF-8", "BOM and CRLF"],
 )
-def test_config_file_is_accepted_in_common_encodings(tmp_path: Path, data: bytes) -> None:
+def test_config_file_may_have_a_byte_order_mark(tmp_path: Path, data: bytes) -> None:
     path = tmp_path / "node.toml"
     path.write_bytes(data)
     result = check(path)
@@ -100,6 +98,7 @@ def test_all_config_problems_are_reported_together(tmp_path: Path) -> None:
         (b"node = ", "Invalid value (at end of document)"),
         (b"node 1\n", "line 1"),
         (b"zone = '\xff'\n", "0xff is not valid UTF-8"),
+        ("node = 1\n".encode("utf-16"), "may be in UTF-16"),
         (None, "No such file"),
     ],
 )

@@ -1,4 +1,4 @@
-"""Finds where the table begins in a CSV file, after any `sep=` line, comments and title, and finds its separator.
+"""Finds where the table begins in a CSV file, after any comments and title, and which separator it uses.
 
 A line is skipped only if it cannot be a row or the header. If in doubt, nothing is skipped, and the reader reports the
 line that does not fit. The same holds for comments at the end.
@@ -6,40 +6,44 @@ line that does not fit. The same holds for comments at the end.
 
 from __future__ import annotations
 
-import csv
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
+
+from paramserver.common.delimited import SEPARATORS, DelimitedFile, Line, readable
 
 KEY_NAME = re.compile(r"(?i:(^|[^a-z])(keys?|ids?|index|indexes|indices))$|[a-z](Key|Id|ID)s?$")
 KEY = re.compile(r"([+-]?\d{1,20})([.,]0)?")
 """A key in a file. pandas writes integers as floats once a column has had a gap."""
 LINES_MAX = 100
 """The table must begin within this many lines that are not empty."""
-_SEP = re.compile(r'"?sep=(.)"?[\t;|, ]*', re.IGNORECASE)
+_QUOTED = re.compile(r'"[^"]*"')
 _VALUE = re.compile(r"[(\[]|[+−-]?[.,]?\d[\d.,eE+−-]*$")
 _SPREADSHEET_ERROR = re.compile(r"#(N/A|[A-Z/0]+[!?]|#{3,})")
 
 
-def table_head(text: Iterator[str]) -> tuple[list[str], str]:
-    """Read the first lines. Return those from the header or else the first row onward, and the separator."""
-    lines = list(islice(filter(str.strip, text), LINES_MAX))
-    declared = _SEP.fullmatch(lines[0].rstrip("\r\n")) if lines else None
-    lines = lines[bool(declared) :]
-    for start in range(len(lines)):
-        separator = declared[1] if declared else _separator(lines[start:])
-        if _begins_table(lines[:start], list(islice(_cells(lines[start:], separator), 2)), separator):
-            return lines[start:], separator
-    return lines, declared[1] if declared else _separator(lines)
+def table_head(file: DelimitedFile) -> tuple[list[Line], str]:
+    """Return the file's first lines from the header or else the first row onward, and the separator."""
+    for start in range(min(len(file.head), LINES_MAX)):
+        above, lines = [text for _, text in file.head[:start]], file.head[start:]
+        separator = file.declared or _separator(lines)
+        rows = [[cell.strip() for cell in cells] for _, cells in islice(readable(lines, separator), 2)]
+        if rows and _begins_table(above, rows, separator):
+            return lines, separator
+    return file.head, file.declared or _separator(file.head)
 
 
-def without_footer(lines: Iterable[str], separator: str, width: int) -> Iterator[str]:
+def without_footer(lines: Iterable[Line], separator: str, width: int) -> Iterator[Line]:
     """Yield the lines, except for the comments after the last row. A row has `width` cells."""
-    held: list[str] = []
+    held: list[Line] = []
     for line in lines:
-        held.append(line)
-        if line.strip(f"{separator} \t\r\n") and not _is_comment(line, separator, width):
-            yield from held
+        text = line[1]
+        if "#" in text and _is_comment(text, separator, width):
+            held.append(line)
+        elif not held:
+            yield line
+        elif text.strip(f"{separator} \t"):
+            yield from (*held, line)
             held.clear()
 
 
@@ -47,19 +51,24 @@ def _is_comment(line: str, separator: str, width: int) -> bool:
     """A row may also begin with `#`, if its first cell is text or a spreadsheet's error."""
     if not line.lstrip('" \t').startswith("#"):
         return False
-    first, *others = next(_cells([line], separator))
+    first, *others = _cells(line, separator)
     is_row = len(others) + 1 >= width and any(map(_VALUE.match, others)) and not (separator == " " and first == "#")
     return not is_row and not _SPREADSHEET_ERROR.fullmatch(first)
 
 
-def _separator(lines: Sequence[str]) -> str:
-    if lines and not lines[0].startswith("#"):
-        lines = [line for line in lines if not line.startswith("#")]
-    return next((one for one in "\t;|, " if all(one in line.strip(" ") for line in lines[:2])), ",")
+def _separator(lines: Sequence[Line]) -> str:
+    """Return the first separator that the header and the first row share. Later rows may have others in their cells."""
+    texts = [text.strip(" ") for _, text in lines]
+    if texts and not texts[0].startswith("#"):
+        texts = [text for text in texts if not text.startswith("#")]
+    unquoted = [_QUOTED.sub('""', text) for text in texts[:2]]
+    return next((one for one in SEPARATORS if all(one in text for text in unquoted)), ",")
 
 
-def _cells(lines: Sequence[str], separator: str) -> Iterator[list[str]]:
-    return ([cell.strip() for cell in row] for row in csv.reader(lines, delimiter=separator, skipinitialspace=True))
+def _cells(text: str, separator: str) -> list[str]:
+    """Split a line that may be a title or a comment, which need not close its quotation marks."""
+    _, cells = next(readable([(0, text)], separator), (0, text.lstrip('"').split(separator)))
+    return [cell.strip() for cell in cells]
 
 
 def _begins_table(above: Sequence[str], rows: Sequence[list[str]], separator: str) -> bool:
@@ -92,7 +101,7 @@ def _is_prose(cells: Sequence[str], separator: str) -> bool:
 
 
 def _is_preamble(line: str, separator: str, width: int, *, named: bool, has_header: bool) -> bool:
-    cells = next(_cells([line], separator))
+    cells = _cells(line, separator)
     if cells[0].startswith("#") or not any(cells):
         return True
     if not cells[0] or _VALUE.match(cells[0]):

@@ -6,13 +6,7 @@ Any further columns are ignored. If several columns could hold the keys, the use
 
 from __future__ import annotations
 
-import bz2
-import codecs
-import csv
-import gzip
-import io
 import logging
-import lzma
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -25,8 +19,9 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from paramserver.common.atomic_files import replacing
+from paramserver.common.delimited import DelimitedFile, Line, split, trimmed
 from paramserver.common.listing import listed
-from paramserver.common.textfiles import encoding_of
+from paramserver.common.textfiles import TextFileError
 from paramserver.numerics.tables.keys import Keys
 from paramserver.numerics.tables.pages import PAGE_BYTES
 from paramserver.numerics.tables.spec import TableSpec
@@ -45,7 +40,6 @@ _WHOLE = re.compile(rf"([+-]?\d+([.,]0+|([.,]\d+)?[eE]\+\d+)?|{_LOST})$")
 _LIST = re.compile(r"\[|\(.*,")
 _NUMBER = re.compile(r"(?!\d{4}-\d\d-)[(+−-]?(inf|[.,]?\d[\d\s.,eE+−)-]*)$")
 """Also matches forms that are then rejected, such as "(1.5)". It does not match a date."""
-_COMPRESSED: dict[str, Any] = {".gz": gzip.open, ".bz2": bz2.open, ".xz": lzma.open}
 UNREADABLE = (".json", ".jsonl", ".npy", ".npz", ".pt", ".pth", ".pkl", ".xlsx", ".zip")
 _OTHER_FORMATS = (*UNREADABLE, ".csv", ".tsv", ".txt", ".csv.gz", ".tsv.gz", ".safetensors")
 _LAYOUT = "begin with one header line, name the column of keys 'key', and keep only that column and the values"
@@ -173,45 +167,37 @@ def _cells(column: Any) -> Any:
 
 def _csv(path: Path, size: int) -> Iterator[Batch]:
     try:
-        with _COMPRESSED.get(path.suffix.lower(), open)(path, "rb") as file:
-            encoding, start = encoding_of(file.read(len(codecs.BOM_UTF32)))
-            file.seek(start)
-            text = io.TextIOWrapper(file, encoding, newline="")
-            head, separator = table_head(text)
-            if not (first := next(_rows(head, separator), [])):
-                raise CheckpointError("the file is empty", _LAYOUT)
-            rows = _rows(chain(head[:1], without_footer(chain(head[1:], text), separator, _filled(first))), separator)
-            leading = list(islice(rows, size + 1))
-            # A separator at the end of a line adds a cell that belongs to no column.
-            names = first[: max(map(_filled, leading))]
-            if names == [str(at) for at in range(len(names))]:
-                raise CheckpointError(f"the first line, {head[0].strip()[:40]!r}, may be a header or a row", _LAYOUT)
-            if _NUMBER.match(names[0]) or names[0].startswith("["):
-                rows, names = chain(leading, rows), [_FIRST, *map(str, range(1, len(names)))]
-            else:
-                rows = chain(leading[1:], rows)
-            while batch := list(islice(rows, size)):
-                if odd := next((row for row in batch if not _filled(row) <= len(names) <= len(row)), None):
-                    cause = f"the line {separator.join(odd)[:40]!r} has {len(odd)} fields, but the first line"
-                    raise CheckpointError(f"{cause}, {head[0].strip()[:40]!r}, has {len(names)}", _LAYOUT)
-                columns = islice(zip(*batch, strict=False), len(names))
-                yield names, [np.array(cells, object) for cells in columns]
-    except (UnicodeError, csv.Error, EOFError, lzma.LZMAError) as error:
-        raise CheckpointError(f"neither Parquet nor CSV in UTF-8: {error}", "save it in one of these formats") from None
+        file = DelimitedFile(path)
+        head, separator = table_head(file)
+        if not (first := next(_rows(head, separator), [])):
+            raise CheckpointError("the file is empty", _LAYOUT)
+        start, shown = head[0][0], head[0][1].strip()[:40]
+        body = without_footer(file.lines(start + 1), separator, len(trimmed(first)))
+        if separator == " ":  # The reader ignores spaces at the end of a line, but they may mark an empty last cell.
+            body = ((line, f'{text}""' if text.endswith(" ") else text) for line, text in body)
+        rows = _rows(chain(head[:1], body), separator)
+        leading = list(islice(rows, size + 1))
+        # A separator at the end of a line adds a cell that belongs to no column.
+        names = first[: max(len(trimmed(row)) for row in leading)]
+        if names == [str(at) for at in range(len(names))]:
+            raise CheckpointError(f"the first line, {shown!r}, may be a header or a row", _LAYOUT)
+        if _NUMBER.match(names[0]) or names[0].startswith("["):
+            rows, names = chain(leading, rows), [_FIRST, *map(str, range(1, len(names)))]
+        else:
+            rows = chain(leading[1:], rows)
+        while batch := list(islice(rows, size)):
+            if odd := next((row for row in batch if len(row) < len(names) or any(row[len(names) :])), None):
+                cause = f"the line {separator.join(odd)[:40]!r} has {len(odd)} fields, but the first line"
+                raise CheckpointError(f"{cause}, {shown!r}, has {len(names)}", _LAYOUT)
+            columns = islice(zip(*batch, strict=False), len(names))
+            yield names, [np.array(cells, object) for cells in columns]
+    except TextFileError as error:
+        raise CheckpointError(f"neither Parquet nor valid CSV: {error.cause}", error.hint) from None
 
 
-def _rows(lines: Iterable[str], separator: str) -> Iterator[list[str]]:
-    """Yield the cells of each line that is not empty."""
-    parsed = csv.reader(lines, delimiter=separator, skipinitialspace=True, strict=True)
-    return (cells for cells in ([cell.strip() for cell in row] for row in parsed) if any(cells))
-
-
-def _filled(cells: Sequence[str]) -> int:
-    """Return the number of cells up to the last one that is not empty."""
-    count = len(cells)
-    while count and not cells[count - 1]:
-        count -= 1
-    return count
+def _rows(lines: Iterable[Line], separator: str) -> Iterator[list[str]]:
+    """Yield the cells of each row that is not empty."""
+    return filter(any, ([cell.strip() for cell in cells] for _, cells in split(lines, separator)))
 
 
 def _layout(

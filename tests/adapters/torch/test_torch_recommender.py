@@ -39,7 +39,7 @@ def read(tmp_path_factory):
         ("", "{u}\t{i}\t{r}\t881250949\n"),
         ("", "{u}::{i}::{r}::881250949\n"),
         ("userId,movieId,rating,timestamp\n", "{u},{i},{r},881250949\n"),
-        ("My ratings\r\n\r\nRating;Movie ID;User ID\r\n", '{comma};"{i}";{u},0\r\n', "utf-16"),
+        ("My ratings\r\n\r\nRating;Movie ID;User ID\r\n", '{comma};"{i}";{u},0\r\n', "utf-8-sig"),
         ('"User-ID";"ISBN";"Book-Rating"\n', '"{u}";"{i}";"{r}"\n'),
         (",user_age,user_id,business_id,start_time,stars,review\n", '0,31,{u},{i},17,{r},"Good.\nAgain."\n'),
         ("userId,movieId,rating,genres\n", "{u},{i},{r},Action|Comedy|Drama\n"),

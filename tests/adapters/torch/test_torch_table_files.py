@@ -39,7 +39,7 @@ WRITERS = {
     "a.parquet": lambda frame, path: frame.to_parquet(path),
     "a.csv": lambda frame, path: frame.to_csv(path),
     "a.csv.gz": lambda frame, path: frame.to_csv(path, index=frame.index[0] != 0),
-    "a.tsv": lambda frame, path: frame.to_csv(path, sep="\t", encoding="utf-16"),
+    "a.tsv": lambda frame, path: frame.to_csv(path, sep="\t"),
     "b.csv": lambda frame, path: frame.to_csv(path, sep=";", decimal=",", encoding="utf-8-sig", quoting=1),
 }
 

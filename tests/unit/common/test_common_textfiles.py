@@ -1,4 +1,4 @@
-"""Reading text files with different Unicode encodings, byte order marks and line endings."""
+"""Reading text files in UTF-8, with byte order marks and any line endings."""
 
 from __future__ import annotations
 
@@ -11,22 +11,26 @@ from paramserver.common.textfiles import TextFileError, decoded, read_text
 TEXT = '{"name": "Zürich 模型",\n "n": 1}\n'
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
-def test_all_encodings_and_line_endings_decode_to_the_same_text(encoding: str, end: str) -> None:
+def test_byte_order_marks_and_line_endings_decode_to_the_same_text(encoding: str, end: str) -> None:
     assert decoded(TEXT.replace("\n", end).encode(encoding)) == TEXT
 
 
-def test_big_endian_byte_order_marks_and_empty_files_are_decoded() -> None:
-    assert decoded(b"\xfe\xff" + TEXT.encode("utf-16-be")) == TEXT
-    assert decoded(b"\x00\x00\xfe\xff" + TEXT.encode("utf-32-be")) == TEXT
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_utf_16_and_utf_32_are_rejected_with_the_cause(encoding: str) -> None:
+    with pytest.raises(TextFileError, match=r"may be in UTF-16.*; save it again with the encoding UTF-8"):
+        decoded("node = 1\n".encode(encoding))
+
+
+def test_empty_files_are_decoded() -> None:
     assert decoded(b"") == decoded(b"\xef\xbb\xbf") == ""
 
 
-def test_invalid_utf8_is_reported_with_line_and_column(tmp_path: Path) -> None:
+def test_invalid_utf8_is_reported_with_its_line(tmp_path: Path) -> None:
     path = tmp_path / "plan.toml"
     path.write_bytes('version = 1\nname = "Zürich"\n'.encode("latin-1"))
-    with pytest.raises(TextFileError, match=r"line 2, column 10 \(byte 21\): 0xfc is not valid UTF-8; save it again"):
+    with pytest.raises(TextFileError, match=r"line 2: byte 0xfc is not valid UTF-8.*; save it again"):
         read_text(path)
 
 

@@ -34,6 +34,8 @@ def rows_in(tmp_path, text):
         "sep=;\r\nkey;e0;e1\r\n7;0,5;1,5\r\n9;2,5;3,5\r\n",
         "\ufeffsep=:\nItem vectors\n" + TABLE.replace(",", ":"),
         "Item vectors of the shop\n" + TABLE.replace(",", "\t"),
+        '"Item vectors\n' + TABLE.replace(",", "::"),
+        "Item ids,,\n,,\n" + ROWS,
     ],
 )
 def test_lines_above_the_table_are_skipped(tmp_path, text):
@@ -69,6 +71,8 @@ def test_broken_row_is_never_taken_for_a_title(tmp_path, text):
         "key,e0,e1\n" + ROWS.replace("\n", ",\n"),
         "id;e0;e1;\n" + ROWS.replace(",", ";"),
         ROWS.replace(",", " ").replace("\n", " \n"),
+        "key e0 e1 note\n7 0.5 1.5 new\n9 2.5 3.5 \n",
+        '7,0.5,1.5,"a;b"\n9,2.5,3.5,"c;d"\n',
         ROWS + "# end\n",
         TABLE + '\n# 2 rows, "exported\n#done,,\n\n',
         TABLE.replace(",", " ") + "# 2 rows\n",
@@ -96,6 +100,12 @@ def test_a_correct_file_is_read_completely_and_without_a_warning(tmp_path, caplo
 def test_a_first_or_last_line_that_may_be_a_row_is_never_dropped(tmp_path, text):
     with pytest.raises(CheckpointError):
         rows_in(tmp_path, text)
+
+
+def test_utf_16_is_rejected_with_the_cause(tmp_path):
+    (path := tmp_path / "items.csv").write_text(TABLE, "utf-16")
+    with pytest.raises(CheckpointError, match=r"may be in UTF-16.*save it again with the encoding UTF-8"):
+        imported(SPEC, path)
 
 
 def test_only_doubtful_keys_get_a_warning(tmp_path, caplog):

@@ -226,7 +226,7 @@ def test_path_that_is_not_a_regular_file_is_rejected_with_the_cause(
 
 
 def test_a_session_file_that_an_editor_saved_is_read(tmp_path: Path) -> None:
-    """A byte order mark and CRLF line endings are accepted. Invalid UTF-8 is reported with its line and column."""
+    """A byte order mark and CRLF line endings are accepted. Invalid UTF-8 is reported with its line."""
     path = tmp_path / "a.session"
     SessionFile.open(path, CLUSTER).close()
     path.write_bytes(path.read_text().replace("\n", "\r\n").encode("utf-8-sig"))
@@ -234,7 +234,7 @@ def test_a_session_file_that_an_editor_saved_is_read(tmp_path: Path) -> None:
     assert again.session.starts == 2
     again.close()
     path.write_bytes(b'{"model": "Z\xfcrich"}')
-    with pytest.raises(SessionFileError, match=r"cannot be read: line 1, column 13 .*0xfc is not valid UTF-8"):
+    with pytest.raises(SessionFileError, match=r"cannot be read: line 1: byte 0xfc is not valid UTF-8"):
         SessionFile.open(path, CLUSTER)
 
 

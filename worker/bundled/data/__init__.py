@@ -3,5 +3,5 @@
 - `sources` finds and loads a `dataset`, with help from `naming`, `convert` and `checks`.
 - `digits`, `idx`, `npz`, `tables` (CSV) and `image_folders` each read one format.
 - `batches` selects samples, `augment` alters them with random numbers from `philox`, and `prefetch` works ahead.
-- `delimited` and `columns` parse general CSV files.
+- `columns` reads named columns of general CSV files.
 """

@@ -12,9 +12,9 @@ from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
+from paramserver.common.delimited import BLANK, DelimitedFile, Row, trimmed
 from paramserver.common.listing import listed
-from paramserver.worker.bundled.data import delimited
-from paramserver.worker.bundled.data.delimited import BLANK, Row, trimmed
+from paramserver.common.textfiles import TextFileError
 from paramserver.worker.errors import InvalidArgument
 
 _NUMBER = re.compile(r"[+-]?(\d+[.,]?\d*|[.,]\d+)([eE][+-]?\d{1,3})?")
@@ -34,9 +34,9 @@ def read_columns(
 ) -> list[tuple[Any, ...]]:
     """Read some columns of a CSV or TSV file, with the reader that `paramserver worker --data` uses.
 
-    It detects the separator (comma, semicolon, tab, `|`, `::` or spaces), UTF-8 or UTF-16, and gzip. Quoted cells may
-    contain line breaks. It skips other columns, empty rows, titles above the header, repeated headers, and comments
-    that begin with `# `.
+    The file must be in UTF-8. The reader detects the separator (comma, semicolon, tab, `|`, `::` or spaces), and gzip,
+    bzip2 or xz. Quoted cells may contain line breaks. It skips other columns, empty rows, titles above the header,
+    repeated headers, and comments that begin with `# `.
 
     Args:
         path: The file.
@@ -63,28 +63,32 @@ def read_columns(
     """
     file, names = Path(os.path.expanduser(path)), names or {}
     wanted = {key: names.get(key, key) for key in columns}
-    reader = _Reader(file, columns, {key: [one] if isinstance(one, str) else one for key, one in wanted.items()})
+    alternatives = {key: [one] if isinstance(one, str) else one for key, one in wanted.items()}
     try:
         if file.exists() and not file.is_file():
             raise InvalidArgument(f"data {file}: not a regular file", "name a file, which can be read more than once")
+        reader = _Reader(DelimitedFile(file), columns, alternatives)
         return reader.read(positions if callable(positions) else lambda _: positions)
+    except TextFileError as error:
+        raise InvalidArgument(f"data {file}: {error.cause}", error.hint) from None
     except OSError as error:
         raise InvalidArgument(f"data {file}: {error.strerror}", "check that you may read this path") from None
 
 
 class _Reader:
     def __init__(
-        self, path: Path, columns: Mapping[str, Callable[[str], Any]], names: Mapping[str, Sequence[str]]
+        self, file: DelimitedFile, columns: Mapping[str, Callable[[str], Any]], names: Mapping[str, Sequence[str]]
     ) -> None:
         exact: dict[Any, Callable[[str], Any]] = {int: _integer, float: _float}
-        self._path = path
+        self._file = file
+        self._path = file.path
         self._types = {key: exact.get(kind, kind) for key, kind in columns.items()}
         self._names = names
         self._keys = {key: {_key(name) for name in alternatives} for key, alternatives in names.items()}
 
     def read(self, positions: Callable[[list[str]], Sequence[int] | None]) -> list[tuple[Any, ...]]:
-        for separator in delimited.SEPARATORS:
-            sample = delimited.sample(self._path, separator)
+        for separator in self._file.separators:
+            sample = self._file.sample(separator)
             for at, (line, cells) in enumerate(sample):
                 if all(self._matches(cells)):
                     if separator == " " and cells[0] == "#" and len(sample[-1][1]) == len(cells) - 1:
@@ -95,11 +99,11 @@ class _Reader:
         return self._without_header(positions)
 
     def _without_header(self, positions: Callable[[list[str]], Sequence[int] | None]) -> list[tuple[Any, ...]]:
-        separator = delimited.regular_separator(self._path, max(2, len(self._types))) or ","
-        sample = [row for row in delimited.sample(self._path, separator) if not _is_comment(row[1])]
+        separator = self._file.regular_separator(max(2, len(self._types))) or ","
+        sample = [row for row in self._file.sample(separator) if not _is_comment(row[1])]
         if not sample:
-            # If a read error left the sample empty, reading the first row again raises that error.
-            next(delimited.rows(self._path, separator), None)
+            # If a quoting error left the sample empty, reading the first row again raises that error.
+            next(self._file.rows(separator), None)
             raise InvalidArgument(f"data {self._path}: the file has no rows", "check that this is the right file")
         sample = [(line, trimmed(cells)) for line, cells in sample]
         width = max(counts := Counter(len(cells) for _, cells in sample), key=lambda one: (counts[one], one))
@@ -154,8 +158,8 @@ class _Reader:
         # cells.
         least = max(width if separator == " " else 0, max(places) + 1)
         repeated = header and [_key(cell) for cell in trimmed(header)]
-        for line, cells in delimited.rows(self._path, separator):
-            if line < start or _is_comment(cells):
+        for line, cells in self._file.rows(separator, start):
+            if _is_comment(cells):
                 continue
             if repeated and _key(cells[places[-1] % len(cells)]) == repeated[places[-1]]:
                 if [_key(cell) for cell in trimmed(cells)] == repeated:

@@ -1,6 +1,6 @@
 """Reads images from CSV files with one image per row: a label column and one column per pixel, as in Kaggle's MNIST.
 
-The encoding, the separator, the header and the label column are detected from the file. A row that cannot be read is
+The separator, the header and the label column are detected from the file. A row that cannot be read is
 reported with its line number.
 """
 
@@ -17,10 +17,10 @@ from pathlib import Path
 
 import numpy as np
 
-from paramserver.worker.bundled.data import delimited
+from paramserver.common.delimited import SAMPLE_ROWS, DelimitedFile, trimmed
+from paramserver.common.textfiles import TextFileError
 from paramserver.worker.bundled.data.checks import BYTES_MAX, SIDE_MAX, bad_rows_at
 from paramserver.worker.bundled.data.convert import Array, Rows, number
-from paramserver.worker.bundled.data.delimited import column_name
 from paramserver.worker.bundled.data.naming import SHOWN_MAX
 from paramserver.worker.errors import InvalidArgument
 
@@ -66,34 +66,42 @@ def _read(path: Path, classes: int, label_first: bool | None) -> tuple[Rows | No
 
     The rows are None if the file has no labels. The second value is None unless the file has labels and no header.
     """
-    if (separator := delimited.regular_separator(path, _COLUMNS_MIN)) is None:
+    try:
+        return _images(DelimitedFile(path), classes, label_first)
+    except TextFileError as error:
+        raise InvalidArgument(f"data {path}: {error.cause}", error.hint) from None
+
+
+def _images(file: DelimitedFile, classes: int, label_first: bool | None) -> tuple[Rows | None, bool | None]:
+    path = file.path
+    if (separator := file.regular_separator(_COLUMNS_MIN)) is None:
         raise InvalidArgument(
             f"data {path}: found no row of pixels", "expected one image per row, with a label and one column per pixel"
         )
-    start, first = _first_row(path, separator)
+    start, first = _first_row(file, separator)
     if _is_header(first):
-        return _rows(path, separator, start + 1, _named_columns(path, first), first), None
+        return _rows(file, separator, start + 1, _named_columns(path, first), first), None
     if math.isqrt(len(first)) ** 2 == len(first):
         return None, None
     image = _square(path, len(first) - 1, _HEADER_HINT)
     if label_first is None:
-        label_first = _label_is_first(path, separator, start, len(first), classes)
+        label_first = _label_is_first(file, separator, start, len(first), classes)
     label = 0 if label_first else len(first) - 1
     pixels = [column for column in range(len(first)) if column != label]
     note = f"labels from the {'first' if label_first else 'last'} column"
-    return _rows(path, separator, start, _Columns(len(first), label, pixels, image, (note,)), None), label_first
+    return _rows(file, separator, start, _Columns(len(first), label, pixels, image, (note,)), None), label_first
 
 
-def _records(path: Path, separator: str, start: int = 0) -> Iterator[tuple[int, list[str]]]:
+def _records(file: DelimitedFile, separator: str, start: int = 0) -> Iterator[tuple[int, list[str]]]:
     """Yield the line number and cells of each non-empty row from line `start` on, without trailing empty cells."""
-    return ((line, delimited.trimmed(cells)) for line, cells in delimited.rows(path, separator) if line >= start)
+    return ((line, trimmed(cells)) for line, cells in file.rows(separator, start))
 
 
-def _first_row(path: Path, separator: str) -> tuple[int, list[str]]:
+def _first_row(file: DelimitedFile, separator: str) -> tuple[int, list[str]]:
     """Return the header, or else the first image row. Skip title rows, which are short and mostly not numbers."""
-    sample = list(islice(_records(path, separator), delimited.SAMPLE_ROWS))
+    sample = list(islice(_records(file, separator), SAMPLE_ROWS))
     if not sample:
-        raise InvalidArgument(f"data {path}: all rows are empty", "check that this is the right file")
+        raise InvalidArgument(f"data {file.path}: all rows are empty", "check that this is the right file")
     counts = Counter(len(cells) for _, cells in sample if _numbers(cells) >= _COLUMNS_MIN)
     width = counts.most_common(1)[0][0] if counts else max(len(cells) for _, cells in sample)
     for line, cells in sample:
@@ -101,7 +109,7 @@ def _first_row(path: Path, separator: str) -> tuple[int, list[str]]:
             return line, cells
         if _numbers(cells) >= _COLUMNS_MIN:  # This row may be truncated, so take the columns from a complete row.
             return line, next(cells for _, cells in sample if len(cells) == width)
-    raise InvalidArgument(f"data {path}: found no row of pixels", "expected one column of numbers per pixel")
+    raise InvalidArgument(f"data {file.path}: found no row of pixels", "expected one column of numbers per pixel")
 
 
 def _numbers(cells: list[str]) -> int:
@@ -115,8 +123,12 @@ def _is_header(cells: list[str]) -> bool:
     return any(numbers == [str(first + step) for step in range(len(numbers))] for first in (0, 1))
 
 
+def _column_name(cell: str) -> str:
+    return cell.strip(" \t\xa0\ufeff#'\"").lower()
+
+
 def _named_columns(path: Path, header: list[str]) -> _Columns:
-    names = [column_name(cell) for cell in header]
+    names = [_column_name(cell) for cell in header]
     matches = {
         column: match
         for column, name in enumerate(names)
@@ -160,13 +172,13 @@ def _square(path: Path, pixels: int, hint: str) -> tuple[int, int]:
     return side, side
 
 
-def _label_is_first(path: Path, separator: str, start: int, count: int, classes: int) -> bool:
+def _label_is_first(file: DelimitedFile, separator: str, start: int, count: int, classes: int) -> bool:
     """Return whether the first column, rather than the last, holds the labels in a file without a header.
 
     A label column contains class names or class numbers and varies between rows. The column at the other end holds a
     corner pixel of the image, which is nearly constant.
     """
-    ends = [(cells[0], cells[-1]) for _, cells in _records(path, separator, start) if len(cells) == count]
+    ends = [(cells[0], cells[-1]) for _, cells in _records(file, separator, start) if len(cells) == count]
     plausible = []
     for column in zip(*ends, strict=True):
         values = [number(cell) for cell in column]
@@ -174,15 +186,16 @@ def _label_is_first(path: Path, separator: str, start: int, count: int, classes:
         plausible.append(labels >= 0.9 * len(ends) and max(Counter(column).values()) < 0.9 * len(ends))
     if plausible[0] == plausible[1]:
         raise InvalidArgument(
-            f"data {path}: cannot tell whether the first or the last column holds the labels 0 to {classes - 1}",
+            f"data {file.path}: cannot tell whether the first or the last column holds the labels 0 to {classes - 1}",
             f"{_HEADER_HINT}, or set --classes if there are more classes",
         )
     return plausible[0]
 
 
-def _rows(path: Path, separator: str, start: int, columns: _Columns, header: list[str] | None) -> Rows | None:
+def _rows(file: DelimitedFile, separator: str, start: int, columns: _Columns, header: list[str] | None) -> Rows | None:
     if columns.label is None:
         return None
+    path = file.path
     pick = itemgetter(*columns.pixels)
     blocks: list[Array] = []
     pending: list[Array] = []
@@ -191,7 +204,7 @@ def _rows(path: Path, separator: str, start: int, columns: _Columns, header: lis
     uneven: list[int | str] = []
     unreadable: list[int | str] = []
     needed = max(columns.label, *columns.pixels) + 1
-    for line, cells in _records(path, separator, start):
+    for line, cells in _records(file, separator, start):
         if not needed <= len(cells) <= columns.count:
             if not cells[0].lstrip().startswith("#"):
                 uneven.append(f"line {line}")
@@ -205,7 +218,7 @@ def _rows(path: Path, separator: str, start: int, columns: _Columns, header: lis
                 raise InvalidArgument(f"data {path}: more than {BYTES_MAX} pixels", "use fewer rows")
             if len(pending) * len(values) >= _VALUES_AT_ONCE:
                 blocks.append(_block(pending, columns.image))
-        elif header is None or list(map(column_name, cells)) != list(map(column_name, header)):
+        elif header is None or list(map(_column_name, cells)) != list(map(_column_name, header)):
             unreadable.append(f"line {line}")
     if pending:
         blocks.append(_block(pending, columns.image))

@@ -1,7 +1,9 @@
 """Tests that `read_columns` parses common delimited files, and that its errors name the line and the cause."""
 
+import bz2
 import csv
 import gzip
+import lzma
 import random
 import runpy
 from pathlib import Path
@@ -9,8 +11,8 @@ from pathlib import Path
 import pytest
 
 import paramserver
+from paramserver.common.delimited import DelimitedFile
 from paramserver.errors import InvalidArgument
-from paramserver.worker.bundled.data import delimited
 
 EXPECTED = [(7, 1250), (8, 3)]
 FILES = {
@@ -25,8 +27,11 @@ FILES = {
     "other separators in cells": "item,value,genres\n7,1250,a|b|c;d;e\n8,3,a|b|c;d;e\n",
     "concatenated": "\ufeffitem,value\n7,1250\n# part 2\n\ufeffitem,value\n8,3\n",
     "trailing separators": "item,value\n7,1250,\n8,3,\n",
-    "UTF-16": "item\tvalue\n7\t1250\n8\t3\n".encode("utf-16"),
-    "gzip": gzip.compress(b"item|value|note\n7|1250|caf\xe9\n8|3\n"),
+    "declared separator": "sep=:\nitem:value\n7:1250\n8:3\n",
+    "line break in the header": 'item,value,"a\nnote"\n7,1250,x\n8,3,y\n',
+    "gzip": gzip.compress("item|value|note\n7|1250|café\n8|3\n".encode()),
+    "bzip2": bz2.compress(b"item\tvalue\n7\t1250\n8\t3\n"),
+    "xz": lzma.compress(b"item,value\r7,1250\r8,3\r"),
 }
 
 
@@ -82,11 +87,20 @@ def test_columns_are_chosen_by_name_or_position(read):
         ('item,value,note\n7,1,"a\n8,2,"b\n', {}, "line 2 opens a quotation mark"),
         ('item,value,note\n7,1,"a\nb"\n8,x,c\n', {}, "line 4: value is 'x'"),
         (b"PK\x03\x04", {}, "Excel"),
+        (FILES["gzip"][:-9], {}, "corrupt"),
+        (FILES["plain"].encode("utf-16"), {}, "line 1: byte 0xff is not valid UTF-8.*UTF-16.*save it again"),
+        (FILES["plain"].encode("utf-16-le"), {}, "NUL bytes.*UTF-16.*save it again"),
     ],
 )
 def test_ambiguous_or_malformed_file_is_rejected(read, content, options, cause):
     with pytest.raises(InvalidArgument, match=cause):
         read(content, **options)
+
+
+@pytest.mark.parametrize("end", [b"\n", b"\r\n", b"\r"])
+def test_invalid_byte_far_into_a_file_is_reported_with_its_line(read, end):
+    with pytest.raises(InvalidArgument, match="line 5002: byte 0xe9 is not valid UTF-8"):
+        read(end.join([b"item,value,note", *[b"7,1250,tea"] * 5000, b"8,3,caf\xe9", b""]))
 
 
 @pytest.mark.parametrize("separator", [",", "\t", " "])
@@ -97,7 +111,7 @@ def test_reader_round_trips_output_of_the_csv_module(tmp_path, separator):
     with (tmp_path / "a").open("w", newline="") as file:
         quoting = csv.QUOTE_ALL if separator == " " else csv.QUOTE_MINIMAL
         csv.writer(file, delimiter=separator, quoting=quoting).writerows(table)
-    assert [cells for _, cells in delimited.rows(tmp_path / "a", separator)] == table
+    assert [cells for _, cells in DelimitedFile(tmp_path / "a").rows(separator)] == table
 
 
 def test_statistics_example_reads_columns_by_name(tmp_path):

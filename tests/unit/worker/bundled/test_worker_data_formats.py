@@ -52,7 +52,7 @@ CSV: dict[str, str | bytes] = {
     "Kaggle": text(),
     "semicolons and decimal commas": text(fractions(","), ";"),
     "fractions": text(fractions(".")),
-    "tabs in UTF-16": text(separator="\t").encode("utf-16"),
+    "tabs": text(separator="\t"),
     "spaces": text(separator=" "),
     "byte-order mark and CRLF": "\ufeff" + text().replace("\n", "\r\n"),
     "empty rows": text().replace("\n", "\n\n" + "," * 64 + "\n"),
