@@ -2,7 +2,7 @@
 
 Protobuf's C runtime calls `malloc_trim(0)` each time it has freed 10,000 message buffers. On a server's event loop,
 that call comes every few seconds. Each call releases hundreds of MB while holding the GIL and the allocator's lock. The
-kernel must later fault in and zero those pages again. Upstream protobuf has since disabled the call.
+kernel must later fault in and zero those pages again. Protobuf 7.37.1 and 8.38.0rc1 both make the call.
 
 Protobuf's shared library calls `malloc_trim` through a slot in its global offset table. This module points that slot at
 `abs`, because `abs(0)` does nothing. Other libraries are not affected. The slot is changed only if all these checks
