@@ -17,6 +17,7 @@ KEY = re.compile(r"([+-]?\d{1,20})([.,]0)?")
 """A key in a file. pandas writes integers as floats once a column has had a gap."""
 LINES_MAX = 100
 """The table must begin within this many lines that are not empty."""
+_COMMENT = ("#", '"#')
 _QUOTED = re.compile(r'"[^"]*"')
 _VALUE = re.compile(r"[(\[]|[+−-]?[.,]?\d[\d.,eE+−-]*$")
 _SPREADSHEET_ERROR = re.compile(r"#(N/A|[A-Z/0]+[!?]|#{3,})")
@@ -59,8 +60,8 @@ def _is_comment(line: str, separator: str, width: int) -> bool:
 def _separator(lines: Sequence[Line]) -> str:
     """Return the first separator that the header and the first row share. Later rows may have others in their cells."""
     texts = [text.strip(" ") for _, text in lines]
-    if texts and not texts[0].startswith("#"):
-        texts = [text for text in texts if not text.startswith("#")]
+    if texts and not texts[0].startswith(_COMMENT):
+        texts = [text for text in texts if not text.startswith(_COMMENT)]
     unquoted = [_QUOTED.sub('""', text) for text in texts[:2]]
     return next((one for one in SEPARATORS if all(one in text for text in unquoted)), ",")
 
@@ -79,7 +80,8 @@ def _begins_table(above: Sequence[str], rows: Sequence[list[str]], separator: st
         return False
     named = any(map(KEY_NAME.search, first))
     if has_header and not named and (first[0].startswith("#") or (_has_one_cell(first) and len(first) > 1)):
-        return first[0].startswith("#") and sum(map(bool, first)) > 1 and not _is_prose(first, separator)
+        is_header = first[0].startswith("#") and sum(map(bool, first)) > 1 and not _is_prose(first, separator)
+        return is_header and not any(_VALUE.match(_cells(line, separator)[0]) for line in above)
     if above and not has_header and not KEY.fullmatch(first[0]):
         return False  # Without a header, the first column must hold the keys.
     return all(_is_preamble(line, separator, len(first), named=named, has_header=has_header) for line in above)

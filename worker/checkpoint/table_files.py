@@ -6,6 +6,7 @@ Any further columns are ignored. If several columns could hold the keys, the use
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import re
@@ -38,6 +39,8 @@ _LOST = "<lost>"
 """The cells of an index whose stored range does not describe the file's rows."""
 _WHOLE = re.compile(rf"([+-]?\d+([.,]0+|([.,]\d+)?[eE]\+\d+)?|{_LOST})$")
 _LIST = re.compile(r"\[|\(.*,")
+_NUMPY_TYPE = re.compile(r"np\.float\d+")
+_LIST_MARKS = str.maketrans("[](),", "     ")
 _NUMBER = re.compile(r"(?!\d{4}-\d\d-)[(+−-]?(inf|[.,]?\d[\d\s.,eE+−)-]*)$")
 """Also matches forms that are then rejected, such as "(1.5)". It does not match a date."""
 UNREADABLE = (".json", ".jsonl", ".npy", ".npz", ".pt", ".pth", ".pkl", ".xlsx", ".zip")
@@ -295,13 +298,16 @@ def _values(name: str, cells: Any, keys: Keys) -> Flat:
 
     def numbers(cell: Any) -> Any:
         if isinstance(cell, str) and _LIST.match(cell):
-            return re.sub(r"np\.float\d+|[\[\](),]", " ", cell).split()
+            return _NUMPY_TYPE.sub(" ", cell).translate(_LIST_MARKS).split()
         # A field is a single number, so a comma in it is a decimal comma.
         return cell.replace(",", ".") if isinstance(cell, str) else cell
 
     with np.errstate(all="ignore"):  # A value beyond float32 becomes infinite, which the callers reject.
         if cells.dtype.kind in "iuf":
             return np.asarray(cells.astype(FLOAT)[:, None])
+        if isinstance(cells[0], str):
+            with contextlib.suppress(ValueError):  # Lists, decimal commas and invalid cells are handled below.
+                return np.array(cells.tolist(), FLOAT)[:, None]
         rows: list[Flat] = []
         for key, cell in zip(keys, cells, strict=True):
             try:

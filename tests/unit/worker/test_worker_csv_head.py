@@ -72,7 +72,7 @@ def test_broken_row_is_never_taken_for_a_title(tmp_path, text):
         "id;e0;e1;\n" + ROWS.replace(",", ";"),
         ROWS.replace(",", " ").replace("\n", " \n"),
         "key e0 e1 note\n7 0.5 1.5 new\n9 2.5 3.5 \n",
-        '7,0.5,1.5,"a;b"\n9,2.5,3.5,"c;d"\n',
+        'key,e0,e1,"a;b"\n7,0.5,1.5,"c;d"\n9,2.5,3.5,e\n',
         ROWS + "# end\n",
         TABLE + '\n# 2 rows, "exported\n#done,,\n\n',
         TABLE.replace(",", " ") + "# 2 rows\n",
@@ -94,6 +94,8 @@ def test_a_correct_file_is_read_completely_and_without_a_warning(tmp_path, caplo
         "5,0.5,\n" + ROWS,
         ROWS + "5,0.5,1.5,2.5\n",
         ROWS + "#N/A,0.5,1.5\n",
+        "5,0.5\n7,0.5,1.5\n#N/A,0.5,1.5\n",
+        "five,0.5\n7\n#N/A,0.5,1.5\n",
         ROWS + "#N/A,#N/A,#N/A\n",
     ],
 )
