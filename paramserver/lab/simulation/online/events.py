@@ -67,6 +67,7 @@ class Level(Enum):
     LINEARIZABLE = "LINEARIZABLE"
     FRESH = "bounded(200)"
     STALE = "bounded(60000)"
+    ALLOW_STALE = "ALLOW_STALE"
     ANY = "min_version=0"
 
 

@@ -68,7 +68,7 @@ def lose_quorum_later(stage: Stage, servers: Servers, source: random.Random) -> 
     servers.cut_off(source, WITHOUT_MAJORITY_S)
     due_s = stage.now_s - SPREADING_S
     sleep(source.uniform(0, 1))
-    level, dense = Level.ANY, stage.story.has_dense and source.random() < 0.5
+    level, dense = source.choice((Level.ALLOW_STALE, Level.ANY)), stage.story.has_dense and source.random() < 0.5
     stage.tell(f"a new reader starts, and uses {level.value}")
     try:
         with stage.client("a new reader") as client:

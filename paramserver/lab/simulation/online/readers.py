@@ -24,6 +24,7 @@ OPTIONS: dict[Level, dict[str, Any]] = {
     Level.LINEARIZABLE: {"consistency": paramserver.LINEARIZABLE},
     Level.FRESH: {"consistency": paramserver.bounded(200)},
     Level.STALE: {"consistency": paramserver.bounded(60_000)},
+    Level.ALLOW_STALE: {"consistency": paramserver.ALLOW_STALE},
     Level.ANY: {"min_version": 0},
 }
 WITHOUT_LEADER = (Level.STALE, Level.ANY)
@@ -68,7 +69,7 @@ def promised_age_ms(name: str, level: Level, stated_ms: float) -> float:
         return math.inf
     if level in (Level.DEFAULT, Level.LINEARIZABLE):
         return 0
-    if stated_ms > OPTIONS[level]["consistency"].bounded_ms:
+    if level is not Level.ALLOW_STALE and stated_ms > OPTIONS[level]["consistency"].bounded_ms:
         raise Violated(f"a read exceeds its limit: {name} asked for {level.value}, and got an age of {stated_ms} ms")
     return stated_ms
 
