@@ -15,6 +15,7 @@ from paramserver.lab.simulation.stories.run import run_story_case
 from paramserver.lab.simulation.stories.stage import Stage
 from paramserver.lab.simulation.unattended.clients import SimulatedAdmin
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
+from paramserver.lab.simulation.unattended.scenario import HEAL_AFTER_S
 from paramserver.lab.simulation.unattended.world import DATA_DIRECTORY
 from paramserver.server.features import JOINING
 from paramserver.server.membership.standing import Standing
@@ -125,19 +126,43 @@ def test_a_copy_is_recognized_however_often_it_has_started(site):
     assert "older copy" in site.await_exit(3)
 
 
-@story("clusters healed")
-def test_a_corrupt_record_of_a_start_does_not_make_a_directory_a_copy(site):
-    """A misdirected write destroys the batch that records the last start. The server runs, and is rebuilt."""
-    site.found(1, 2, 3)
-    site.start(3, volume=site.stop(3))
-    site.await_ready(3)
+def destroy_record_of_start(site, address):
+    """Restart a server, stop it, and zero the batch that records its start, as a misdirected write does."""
+    site.start(address, volume=site.stop(address))
+    site.await_ready(address)
     assert not site.work()
-    volume = site.stop(3)
+    volume = site.stop(address)
     head = [one for one in covered_batches(volume.filesystem, f"{DATA_DIRECTORY}/wal") if not one.start][-1]
     volume.filesystem.overwrite(head.path, bytes(head.end))
-    site.start(3, volume=volume)
+    return volume
+
+
+def former_directories(volume):
+    return [name for name in volume.filesystem.listdir(DATA_DIRECTORY) if name.startswith("former-")]
+
+
+@story("clusters healed")
+def test_a_server_with_a_corrupt_record_of_its_start_is_rebuilt(site):
+    """The peers do not take the directory for a copy. Its server keeps the files, and can then replace another."""
+    site.found(1, 2, 3)
+    site.start(3, volume=(volume := destroy_record_of_start(site, 3)))
+    assert wait_until(lambda: former_directories(volume), 5), site.stage.nodes[3].last_words
+    sleep(HEAL_AFTER_S + 5)
+    site.stop(1)
     sleep(2)
-    assert site.stage.nodes[3].running, site.stage.nodes[3].last_words
+    assert not site.work()
+
+
+@story()
+def test_a_corrupt_directory_stays_in_place_while_no_leader_can_rebuild_it(site):
+    site.found(1, 2, 3)
+    volume, absent = destroy_record_of_start(site, 3), site.stop(2)
+    sleep(3)
+    site.start(3, volume=volume)
+    sleep(5)
+    assert (site.stage.nodes[3].running, former_directories(volume)) == (True, [])
+    site.start(2, volume=absent)
+    assert wait_until(lambda: former_directories(volume), 10)
 
 
 @story("clusters healed")

@@ -89,6 +89,17 @@ class Standing:
         return Rival.EVERYWHERE if is_everywhere and not self._config.join_cluster else Rival.NONE
 
     @property
+    def is_ruined(self) -> bool:
+        """Whether corruption has made the directory useless for good, and healing would rebuild an empty one.
+
+        A log that has lost records of unknown groups accepts no new replica. A replica that may have lost its vote
+        never runs again, so no majority depends on such a directory (W7 forgetful-replicas).
+        """
+        recovery = self._disk.recovery
+        has_lost_all = bool(recovery.damage) and all(group.hard_state_lost for group in recovery.groups.values())
+        return has_lost_all and bool(self._config.heal_after)
+
+    @property
     def has_models(self) -> bool:
         return self._peer_has_models or self._parts.has_models
 
@@ -108,6 +119,8 @@ class Standing:
             await asyncio.sleep(CHECK_S)
             addresses = self._introductions.disputes | self._rivals
             self._introductions.disputes.clear()
+            if self.is_ruined:
+                addresses.update(self._parts.groups.addresses.values())
             if (missing := self._missing()) != sought:
                 sought, pause_s = missing, SEARCH_S_MIN
             if missing and self._config.join_cluster and loop.time() - searched_s >= pause_s:

@@ -105,6 +105,7 @@ class Startup:
             rival=rival,
             is_unused_founder=rival is Rival.IN_USE and self._is_unused_founder(),
             is_stranded=self._is_stranded(),
+            is_replaceable_ruin=bool(self._standing.leader) and self._standing.is_ruined,
         )
 
     def _handshakes(self) -> Handshakes:
@@ -226,6 +227,9 @@ class Startup:
         identity = self._identity
         if found.record is Record.SUPERSEDED:
             return Excluded(self._standing.why_superseded, Founding(identity.founding, identity.founded_ms))
+        if found.is_replaceable_ruin:
+            cause = "the log is too corrupt to run any replica, so this server rejoins as an empty one and is rebuilt"
+            return Excluded(cause, Founding(identity.founding, identity.founded_ms))
         if found.is_stranded:
             return Excluded("the cluster never got a leader, so this server waits for cluster init again", Founding())
         theirs = self._standing.rival_in_use

@@ -78,6 +78,8 @@ class Findings:
     """The directory is a founder's, and neither it nor any peer that responds knows of a model."""
     is_stranded: bool = False
     """The directory is from a `cluster init` that should have finished, but has never received anything."""
+    is_replaceable_ruin: bool = False
+    """Corruption keeps every replica in the directory from running, and a leader exists that can rebuild them."""
 
 
 class Action(Enum):
@@ -109,7 +111,7 @@ def decide(state: State, found: Findings) -> Action:
         return Action.APPLY
     if state is State.OUTDATED or found.handshakes is Handshakes.OUTDATED:
         return Action.RETIRE
-    if found.record is Record.SUPERSEDED or found.is_stranded:
+    if found.record is Record.SUPERSEDED or found.is_stranded or found.is_replaceable_ruin:
         return Action.SET_ASIDE
     if found.rival is Rival.IN_USE and found.is_unused_founder:
         return Action.SET_ASIDE

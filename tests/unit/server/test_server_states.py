@@ -15,9 +15,10 @@ from paramserver.server.membership.states import (
     stored_state,
 )
 
+FLAGS = ("is_unused_founder", "is_stranded", "is_replaceable_ruin")
 FINDINGS = [
-    Findings(handshakes=handshakes, record=record, rival=rival, is_unused_founder=unused, is_stranded=stranded)
-    for handshakes, record, rival, unused, stranded in product(Handshakes, Record, Rival, (False, True), (False, True))
+    Findings(handshakes=handshakes, record=record, rival=rival, **dict(zip(FLAGS, flags, strict=True)))
+    for handshakes, record, rival, *flags in product(Handshakes, Record, Rival, *[(False, True)] * len(FLAGS))
 ]
 NUMBERED = [state for state in State if state is not State.UNNUMBERED]
 DECISIONS = [(state, found, decide(state, found)) for state, found in product(NUMBERED, FINDINGS)]
@@ -48,7 +49,7 @@ def test_a_retired_directory_starts_as_outdated(activated, joined):
 def test_a_listed_directory_is_set_aside_only_if_it_has_no_model():
     for _, found in causes_of(Action.SET_ASIDE):
         has_yielded = found.is_unused_founder and found.rival is Rival.IN_USE
-        assert found.record is Record.SUPERSEDED or found.is_stranded or has_yielded
+        assert found.record is Record.SUPERSEDED or found.is_stranded or found.is_replaceable_ruin or has_yielded
 
 
 def test_only_a_listed_directory_takes_part():

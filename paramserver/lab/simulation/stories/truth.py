@@ -134,6 +134,7 @@ class Truth:
         cores = (handle.status().core for handle in machine.server.runtime.groups.values())
         if (
             cluster.acknowledged
+            and not machine.server.disk.recovery.damage
             and any(core is None or core.last_index for core in cores)
             and _lists(cluster.placement, volume.uuid)
         ):
