@@ -106,7 +106,7 @@ def test_published_versions_have_no_series_of_their_own() -> None:
 
 def test_names_are_escaped() -> None:
     text = text_of([shard(1, 'a"b\nc\\d')], Load(), StepFigures(Clock()))
-    assert 'model="a\\"b\\nc\\\\d"' in text
+    assert r'model="a\"b\\x0ac\\d"' in text
 
 
 def test_scrape_yields_to_the_event_loop_between_metric_families(monkeypatch: pytest.MonkeyPatch) -> None:
