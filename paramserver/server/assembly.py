@@ -18,7 +18,7 @@ from paramserver.consensus.runtime import NodeRuntime
 from paramserver.consensus.runtime.interface import GroupListener, Outcome, Refused, StateMachine, WorkerThreads
 from paramserver.consensus.runtime.threads.mailbox import PostLetter
 from paramserver.net.access import Access, access_in
-from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, read_terms
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, read_terms, token_digest
 from paramserver.server.catalogue.commands import UrgentCommand, decode
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
@@ -293,7 +293,7 @@ class Assembly:
                 capacity=self._capacity,
                 founding=lambda: self._storage.directory.founding,
                 name="" if charter is None else charter.identity.name,
-                token_digest="" if charter is None else read_terms(charter.terms).token_digest,
+                token_digest=token_digest("") if charter is None else read_terms(charter.terms).token_digest,
             ).handlers(when_open, always=clients),
             self.data.handlers(clients),
             self._reader.handlers(when_open),

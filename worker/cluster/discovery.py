@@ -242,6 +242,11 @@ class Discovery:
         if not found.nodes:
             self.problems[address] = "it returned a cluster description without nodes"
             return None
+        if not found.token_digest:  # Every supported release sends this field, also without a --token.
+            self.problems[address] = "it runs a release before 0.12.0"
+            self._hint = "upgrade the servers to 0.12.0 or later, or use a client of their release"
+            self._final.add(address)
+            return None
         return found
 
 

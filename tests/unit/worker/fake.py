@@ -354,6 +354,7 @@ class FakeCluster:
         return pb.ClusterDescription(
             cluster=CLUSTER,
             node=node,
+            token_digest="digest",
             zone=self.zones.get(node, ""),
             nodes=[pb.NodeDescription(node=member, address=address) for member, address in self.addresses.items()],
             groups=[

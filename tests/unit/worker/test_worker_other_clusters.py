@@ -77,10 +77,11 @@ class SharedNetwork(FakeNetwork):
 
 
 def described(cluster: bytes, *addresses: str, folders: int = 0) -> pb.ClusterDescription:
-    """Describe a cluster. Node n gets directory ID `folders + n`, or none if `folders` is 0, as in older releases."""
+    """Describe a cluster. Node n gets directory ID `folders + n`, or none if `folders` is 0."""
     return pb.ClusterDescription(
         cluster=cluster,
         node=1,
+        token_digest="digest",
         nodes=[
             pb.NodeDescription(node=node, address=address, node_uuid=directory_id(folders + node) if folders else b"")
             for node, address in enumerate(addresses, start=1)
@@ -238,16 +239,16 @@ def test_silent_servers_of_the_same_cluster_do_not_stop_a_connection(silent: tup
         assert bool(expired) == (len(silent) == 2)
 
 
-def test_older_servers_without_directory_ids_still_work() -> None:
+def test_servers_that_report_no_directory_ids_still_work() -> None:
     """The servers report no data directory IDs. The client sends only the cluster ID, and training works."""
     cluster, sent = FakeCluster(), set()
 
-    class OlderRelease(FakeNetwork):
+    class Recording(FakeNetwork):
         async def call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
             sent.add(named_in(self.metadata()))
             return await super().call(address, method, request, timeout_s)
 
-    network: Any = partial(OlderRelease, cluster)
+    network: Any = partial(Recording, cluster)
     with connect(list(cluster.addresses.values()), network=network, timeout=30) as client:
         assert model_of(client).push_pull(gradients(0)).result().version == 1
     assert sent == {None, ClusterIdentity(CLUSTER)}

@@ -107,6 +107,19 @@ def test_connect_to_another_grpc_service_fails_immediately() -> None:
         connect(list(cluster.addresses.values()), network=network, timeout=3600.0)
 
 
+def test_connect_to_unsupported_servers_names_the_upgrade() -> None:
+    class OldRelease(FakeNetwork):
+        async def call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
+            description = await super().call(address, method, request, timeout_s)
+            description.ClearField("token_digest")
+            return description
+
+    cluster = FakeCluster()
+    network: Any = partial(OldRelease, cluster)
+    with pytest.raises(errors.Unavailable, match=r"a release before 0\.12\.0.*upgrade the servers"):
+        connect(list(cluster.addresses.values()), network=network, timeout=3600.0)
+
+
 def test_oversized_spec_is_rejected_before_sending() -> None:
     """A spec has 9,000 long tensor names. It raises ResourceExhausted without a request, and the client remains
     usable.
