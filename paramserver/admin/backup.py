@@ -481,8 +481,8 @@ def restore(
     if was_closed := admin.is_closed():
         set_access(client, Access.RESTORE)
     there = _restored(client, admin, folder, manifest)
-    if lock_token and not admin.restore_lock_token(lock_token):
-        raise BackupError("the backup has locks, but the servers run an older version", "upgrade all servers")
+    if lock_token:
+        admin.restore_lock_token(lock_token)
     failed: dict[str, BackupError | ParameterServerError] = {}
 
     @contextmanager

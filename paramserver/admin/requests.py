@@ -329,12 +329,9 @@ class Admin:
     def open_cluster(self) -> None:
         self._ask(Method.RESTORE, pb.RestoreRequest(open=True))
 
-    def restore_lock_token(self, floor: int) -> bool:
-        """Make all later fencing tokens (the numbers of lock grants) higher than `floor`.
-
-        Return False if the leader runs an older release that does not support locks.
-        """
-        return bool(self._ask(Method.RESTORE, pb.RestoreRequest(lock_token=floor)).lock_token >= floor)
+    def restore_lock_token(self, floor: int) -> None:
+        """Make all later fencing tokens (the numbers of lock grants) higher than `floor`."""
+        self._ask(Method.RESTORE, pb.RestoreRequest(lock_token=floor))
 
     def restore_rounds(self, model: int, generation: int, rounds: Sequence[StoredRound]) -> None:
         """Restore a model's history of elastic training rounds. The model must not have run a round in this cluster."""

@@ -311,7 +311,7 @@ def test_tokens_rise_across_restore_and_outage_stops_command(tmp_path):
     with Cluster(1, options=OPTIONS) as old:
         first = token_of(old)
         # Simulate a clock that is years ahead, so that the new cluster needs the backup to issue higher tokens.
-        assert Admin([old.endpoints]).restore_lock_token(2 * first)
+        Admin([old.endpoints]).restore_lock_token(2 * first)
         assert old.command("backup", "create", backup, *servers(old)).returncode == 0
         after_backup = max(token_of(old) for _ in range(3))
         loop = 'trap "echo terminated" TERM; echo started; while :; do sleep 1; done'
