@@ -49,7 +49,8 @@ FLAGS = (
          metavar="PATTERN,...", repeats=True),
     Flag("--version", "the step or published version; waits if it is in the future (default: the newest)",
          flags.integer(0, 2**62 - 1), metavar="VERSION"),
-    Flag("--allow-stale", "if a data group has no majority, export the weights of any replica instead of failing"),
+    Flag("--allow-stale", "if a data group has no majority, export the weights of any replica; the metadata group "
+         "still needs its majority, and the model must have no tables"),
     runs.STORAGE,
     TIMEOUT,
     JSON,
