@@ -199,7 +199,7 @@ class GroupPusher:
                 await asyncio.sleep(self._backoff.next_s(refusal.retry_after_ms))
             return
         if not transient(refusal):
-            raise to_error(refusal)
+            raise to_error(refusal) from None
         if refusal.reason is Reason.NOT_LEADER and self._routes.hint(
             group=self.group, term=refusal.term, address=refusal.leader_address
         ):
