@@ -17,6 +17,7 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.simulation.table_reference import ReferenceTable
 from paramserver.worker.checkpoint import files
 from paramserver.worker.push.row_step import RowStep
+from tests.abandoning import abandon_push
 from tests.process.every_group import EveryGroupCluster
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
@@ -94,6 +95,7 @@ def test_partial_push_survives_checkpoint_and_is_completed(cluster, client, dens
     with monkeypatch.context() as patch:
         patch.setattr(RowStep, "next_frame", lambda self: None if self._number else next_frame(self))
         push(dying)
+        abandon_push(dying)
 
         def half():
             rows = first.tables["ids"].lookup(KEYS, consistency=paramserver.LINEARIZABLE)

@@ -22,6 +22,7 @@ from paramserver.lab.cluster import ServerOptions
 from paramserver.lab.simulation.unattended.history import BLOCKS, DELETE, MODES, STEP, WITH_TABLES, WRITE, History, Job
 from paramserver.worker.checkpoint import files
 from paramserver.worker.push.row_step import RowStep
+from tests.abandoning import abandon_push
 from tests.process.every_group import EveryGroupCluster
 from tests.sampling import sample
 
@@ -85,6 +86,8 @@ def die_in_step(job, tick, cluster, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(RowStep, "next_frame", lambda self: None if self._number else next_frame(self))
         job.start_step(tick)
+        for rank in job.ranks:
+            abandon_push(rank)
         cluster.wait_for(lambda: rows_version() > before, "half a step", 100)
         job.close()
 

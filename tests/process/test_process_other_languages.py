@@ -27,6 +27,7 @@ from paramserver.v1.standard.health_pb2_grpc import HealthStub
 from paramserver.v1.standard.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
 from paramserver.wire.methods import Method
 from paramserver.worker.push.row_step import RowStep
+from tests.abandoning import abandon_push
 from tests.docs.protocol_vectors import VECTORS
 from tests.process.node_helpers import NodeError, driven, needs_node, run_main
 from tests.process.small import SMALL
@@ -152,6 +153,7 @@ def test_a_read_of_a_synchronous_model_has_one_version(cluster, client, node, mo
     send = RowStep.next_frame
     monkeypatch.setattr(RowStep, "next_frame", lambda self: None if self._number else send(self))
     model.push(step[0], rows=step[1])
+    abandon_push(model)
     first = client.describe("steps").shards[0].group
     number = client.describe("steps").model
 

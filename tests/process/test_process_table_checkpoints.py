@@ -11,6 +11,7 @@ from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.checkpoint import files, save
 from paramserver.worker.push.stream import GroupPusher
+from tests.abandoning import abandon_push
 from tests.process.every_group import EveryGroupCluster
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
@@ -120,6 +121,7 @@ def test_an_unfinished_step_is_saved_as_the_step_before(clusters, clients, tmp_p
         with monkeypatch.context() as patch:
             patch.setattr(GroupPusher, "submit", lambda self, step: None if self.group == late else submit(self, step))
             model.push_pull(DENSE, rows=rows)
+            abandon_push(model)
             source.model("ended").pull(["a", "c"], min_version=6)
             source.model("ended").tables["items"].lookup(KEYS, min_version=6)
     monkeypatch.setattr(save.Saver.__init__, "__kwdefaults__", {"stall_s": 0.2})

@@ -17,6 +17,7 @@ from paramserver.server.shard.machine.tables.alarms import overflows
 from paramserver.worker.checkpoint import files
 from paramserver.worker.push.row_step import RowStep
 from paramserver.worker.tables.applied_rows import APPLIED_KEY
+from tests.abandoning import abandon_push
 from tests.process.every_group import divide_all_tables
 from tests.sampling import sample
 from tests.simulation.api.cluster import SimulatedCluster
@@ -100,6 +101,7 @@ class RandomModel:
 
                 with patch.object(RowStep, "next_frame", some_frames):
                     self.push(model)
+                    abandon_push(model)
                     sleep(0.2)
                     model.close()
 

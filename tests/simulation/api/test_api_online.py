@@ -13,6 +13,7 @@ from paramserver.worker.checkpoint import files
 from paramserver.worker.push import gradients
 from paramserver.worker.push.group_step import GroupStep
 from paramserver.worker.tables import gradient as row_gradients
+from tests.abandoning import abandon_push
 from tests.process.online_helpers import COMPAT, DENSE, MODES, counter, dense, events, rows, table
 
 ELASTIC = paramserver.bsp(elastic=True)
@@ -29,6 +30,7 @@ def push_half(client, model, monkeypatch, count, position):
     with monkeypatch.context() as patch:
         patch.setattr(GroupStep, "next_frame", lambda self: next_frame(self) if 0 in self.unacknowledged else None)
         model.push(events(count), position=position)
+        abandon_push(model)
         while client.model(model.name).pull(consistency=paramserver.LINEARIZABLE).versions[0] <= step:
             pass
         model.close()
@@ -148,6 +150,7 @@ def test_elastic_rank_repeats_only_a_batch_whose_outcome_is_unknown(client, monk
     with monkeypatch.context() as patch:
         patch.setattr(GroupStep, "next_frame", lambda self: None)
         leaving.push(events(1), position=2)
+        abandon_push(leaving)
         while steps_of(leaving).get_record(2, "position", 1, None)[0].step < 2:
             pass
         leaving.close()
