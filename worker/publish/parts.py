@@ -15,14 +15,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
 import numpy as np
 
 from paramserver.common.checksum import digest
-from paramserver.common.shell import suggested_command
 from paramserver.model.spec import NonFinite
 from paramserver.model.versions import PARTS, part_name
 from paramserver.worker.cluster.catalogue import PublishedVersion
@@ -31,9 +29,6 @@ from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.contents import Packed, packed
 from paramserver.worker.publish.publishing import Published, Publishing, Retention
 from paramserver.worker.publish.version_reader import LOOK_S, LOOK_S_MAX, NEWS_WAIT_MS, NOTHING, VersionReader
-from paramserver.worker.transport.refusals import LeaseGone
-
-log = logging.getLogger("paramserver")
 
 
 class _Discarded(Exception):
@@ -64,45 +59,16 @@ class PartPublishing:
                 on_error.push_async_callback(self._own.close)
                 await self._whole.open()
                 on_error.push_async_callback(self._whole.close)
-                await self._discard_leftovers()
+                await self._own.discard_parts()
                 on_error.pop_all()
 
-    async def _discard_leftovers(self) -> None:
-        """Discard the parts that are not visible yet.
-
-        A server may be too old to support discarding. In that case, look for parts that are newer than the visible
-        version. Raise FailedPrecondition if the publisher of such a part has exited, and only log a warning if it still
-        holds its lease.
-        """
+    async def _newest(self) -> int:
+        """Return the newest complete version, or -1 if there is none."""
         try:
-            await self._own.discard_parts()
-        except (RankTaken, LeaseGone):
-            raise
-        except FailedPrecondition:
-            visible, _ = await self._newest(self.name)
-            for part in range(1, self._parts):
-                version, held = await self._newest(part_name(self.name, part))
-                if version <= visible:
-                    continue
-                cause = (
-                    f"part {part} of version {version} of {self.name!r} may be from an earlier run, and cannot be "
-                    "discarded while a server is unreachable or runs an older version"
-                )
-                # The part's publisher is still running. It usually belongs to this run and just started earlier.
-                if held:
-                    log.warning("%s", cause)
-                    continue
-                verb, flags = ("weights rollback", ["--to", str(visible)]) if visible >= 0 else ("model delete", [])
-                command = suggested_command(verb, self.name, *flags)
-                raise FailedPrecondition(cause, f"upgrade all servers, or run: {command}") from None
-
-    async def _newest(self, name: str) -> tuple[int, bool]:
-        """Return the newest version under `name` (-1 if there is none), and whether a publisher holds its lease."""
-        try:
-            found = await self._to.catalogue.describe(name)
+            found = await self._to.catalogue.describe(self.name)
         except NotFound:
-            return -1, False
-        return found.published[-1].version if found.published else -1, found.ranks[0].held
+            return -1
+        return found.published[-1].version if found.published else -1
 
     async def publish(self, packing: Callable[[Packed | None], Packed], version: int) -> Published:
         """Publish this part, and return when the complete version is visible to readers."""
@@ -136,7 +102,7 @@ class PartPublishing:
         """
         look_s = LOOK_S
         while (own := await self._own.go_on(rollbacks)) and own[-1].version >= version:
-            if own[-1].version <= (await self._newest(self.name))[0]:
+            if own[-1].version <= await self._newest():
                 break
             self.state = (
                 f"an earlier process left version {own[-1].version} of part {self._part}; "

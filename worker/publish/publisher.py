@@ -91,7 +91,6 @@ class Publisher:
         Raises:
             RankTaken: Another publisher holds the lease. The error names it and reports when its lease expires.
             SpecMismatch: A model that is trained on the servers has this name.
-            FailedPrecondition: A server runs a release that is too old.
             InvalidArgument: An argument is invalid.
         """
         self._set_up(client, name, dtype, non_finite, Retention(keep, keep_deltas, keep_bytes), part)

@@ -272,7 +272,7 @@ def test_a_round_whose_state_was_stored_without_its_arrays_is_repeated(client, m
 
 
 def test_a_round_without_its_arrays_is_repeated_while_a_server_is_missing(monkeypatch):
-    """After a restart of the cluster, the leader has never heard from server 3, and so cannot discard parts."""
+    """After a restart of the cluster, the leader has never heard from server 3."""
     with Cluster(3) as cluster:
         die_between_the_writes_of_round_2(cluster.endpoints, monkeypatch)
         for node in (1, 2, 3):

@@ -241,14 +241,9 @@ class Durable(Strategy):
     @contextlib.contextmanager
     def _state_publisher(self, client: Client, weights: Publisher) -> Iterator[Publisher]:
         """Open the part with the state, and drop the state of a round whose arrays were never stored."""
-        with contextlib.suppress(FailedPrecondition):
-            discard_parts(client, weights)
+        discard_parts(client, weights)
         # The state can be one round ahead of the arrays, so keep one more version of it.
         with self._publisher(client, state_name(self.name), KEEP_ROUNDS + 1) as states:
-            last = max((one.version for one in client.describe(self.name).published), default=0)
-            # A leader that cannot discard parts rolls back only this one.
-            if any(one.version > last for one in client.describe(states.name).published):
-                states.rollback(last)
             yield states
 
     def _resume(

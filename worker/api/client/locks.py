@@ -205,8 +205,8 @@ class Lock(_Lock):
         Raises:
             DeadlineExceeded: The servers did not respond, or the timeout given to `Client.lock` expired. If another
                 client holds the lock, the message names that client.
-            FailedPrecondition: This object is in use, the access token forbids the name, a server is too old, or the
-                lease is too short for the round trip to the servers.
+            FailedPrecondition: This object is in use, the access token forbids the name, or the lease is too short for
+                the round trip to the servers.
             ResourceExhausted: The cluster has 2,048 holders and waiters.
         """
         claim = self._begin(patience_s := self._patience(blocking, timeout))
@@ -339,8 +339,7 @@ class ClientLocks:
 
         Raises:
             InvalidArgument: An argument is invalid.
-            FailedPrecondition: The callers disagree about `parties`, the access token forbids the name, or a server is
-                too old.
+            FailedPrecondition: The callers disagree about `parties`, or the access token forbids the name.
             DeadlineExceeded: Too few parties arrived. The message lists those that did.
             ResourceExhausted: 2,048 parties are waiting in the cluster.
         """

@@ -589,7 +589,7 @@ class Model:
 
         Raises:
             InvalidArgument: The value is too large or has an unsupported type.
-            FailedPrecondition: The handle holds no rank, a key is needed, or a server is too old.
+            FailedPrecondition: The handle holds no rank, or a key is needed.
             DeadlineExceeded: A rank did not make the call. The message names that rank.
         """
         return self._calls.result(self._gathers.start(value, step, key, timeout))
