@@ -173,6 +173,8 @@ def test_a_lookup_is_sent_while_its_workers_push_waits(client, sent):
 def test_asynchronous_workers_share_entries_and_count_exactly(cluster, client):
     """Small pushes are followed by one so large that the servers move its lanes to threads, and by small ones again."""
     ranks = 8
+    asynchronous.open_model(client, "counted", ranks, None).close()
+    client.grow("counted", {asynchronous.TABLE: 20_000})
 
     def work(rank):
         model = asynchronous.open_model(client, "counted", ranks, rank)
