@@ -15,7 +15,7 @@ KEYS = np.arange(-3000, 3000)
 def train(client: paramserver.Client, rank: int, steps: int = STEPS) -> None:
     dense = {"w": np.ones(DIM, np.float32)}
     table = paramserver.table(
-        DIM, paramserver.adam(0.01), max_rows=3000, admit_after=2, expire_after_steps=4, buckets=16
+        DIM, paramserver.adam(0.01), max_rows=len(KEYS), admit_after=2, expire_after_steps=4, buckets=16
     )
     options = {"ranks": 2, "rank": rank, "initial": dense, "block_bytes": 32_768, "max_grad_norm": 1.0}
     with client.model(NAME, dense, optimizer=paramserver.adam(0.01), tables={"ids": table}, **options) as model:

@@ -8,8 +8,8 @@ RECORD = Path(__file__).parents[2] / "docs" / "public_api.txt"
 OTHER_MODULES = ("errors.", "jax.", "torch.", "vllm.")
 """The adapters take the arrays of their own framework, and have their own tests."""
 WITHOUT_ARRAYS = """
-    None bool bytes float int str memoryview os PathLike Path Literal any Callable Collection Iterable Iterator
-    AsyncIterator Mapping Sequence Future dict list tuple T
+    None bool bytes float int str memoryview os PathLike Path Literal any drop raise Callable Collection
+    Iterable Iterator AsyncIterator Mapping Sequence Future dict list tuple T
     Adagrad Adam AdamW AsyncLock Asynchronous Bsp Change Client Codec Connecting Consistency Counts DType Description
     Ftrl GradientCodec Handover Loaded Lock Mode Model ModelSpec ModelSummary Momentum Network NonFinite OptimizerSpec
     ParameterServerError Position Problem Progress Published Pushed RMSprop Reduction Round Rounds Route RowOptimizer

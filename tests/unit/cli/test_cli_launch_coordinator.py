@@ -64,7 +64,7 @@ def test_coordinator_reads_pending_messages_before_a_local_failure():
     """Another machine may have announced a preemption, in which case the local exit must not use up a restart."""
     job = Mock(code=None)
     JobTogether._exited(job, 0, Mock(started_s=0.0), 1)
-    assert [name for name, *_ in job.mock_calls][:2] == ["_coordinator.serve", "_report"]
+    assert [name for name, *_ in job.mock_calls][:3] == ["_coordinator.serve", "_restart_obstacle", "_report"]
 
 
 def test_launcher_uses_the_published_address_if_the_name_leads_only_to_the_server(monkeypatch):
