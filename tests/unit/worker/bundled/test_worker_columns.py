@@ -29,7 +29,7 @@ FILES = {
     "trailing separators": "item,value\n7,1250,\n8,3,\n",
     "declared separator": "sep=:\nitem:value\n7:1250\n8:3\n",
     "line break in the header": 'item,value,"a\nnote"\n7,1250,x\n8,3,y\n',
-    "gzip": gzip.compress("item|value|note\n7|1250|café\n8|3\n".encode()),
+    "gzip": gzip.compress("item|value|note\n7|1250|café\n8|3\n".encode(), mtime=0),
     "bzip2": bz2.compress(b"item\tvalue\n7\t1250\n8\t3\n"),
     "xz": lzma.compress(b"item,value\r7,1250\r8,3\r"),
 }
