@@ -26,9 +26,9 @@ import paramserver
 from benchmarks.common import machine, results
 from benchmarks.common.markdown import grid, sourced
 from paramserver.consensus.runtime.policies.disk_budget import volume_bytes_min
+from paramserver.errors import ParameterServerError
 from paramserver.lab.chaos.replication import Replication
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.worker.errors import ParameterServerError
 
 Result = dict[str, Any]
 Train = Callable[[int], list[float]]

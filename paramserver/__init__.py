@@ -24,105 +24,88 @@ if TYPE_CHECKING:
     from paramserver.numerics.optimizers import adagrad, adam, adamw, momentum, rmsprop, sgd
     from paramserver.numerics.tables.optimizers import ftrl, rowwise_adagrad
     from paramserver.numerics.types import Codec, GradientCodec
-    from paramserver.worker import (
-        ALLOW_STALE,
-        LINEARIZABLE,
-        Client,
-        Contributed,
-        Future,
-        Handover,
-        Link,
-        Lock,
-        LossScale,
-        Model,
-        Published,
-        Publisher,
-        Pushed,
-        Spec,
-        Subscriber,
-        Table,
-        TableCopy,
-        TableReader,
-        TableReaders,
-        TableRows,
-        Tables,
-        Tensors,
-        Weights,
-        asp,
-        bounded,
-        bsp,
-        connect,
-        load_weights,
-        replay,
-        rounds,
-        ssp,
-    )
+    from paramserver.worker.api.client.client import Client, connect
+    from paramserver.worker.api.client.locks import Lock
+    from paramserver.worker.api.link import Link
+    from paramserver.worker.api.model.handover import Handover
+    from paramserver.worker.api.model.model import Model
+    from paramserver.worker.api.model.tables import Table, TableRows, Tables
+    from paramserver.worker.api.replaying import replay
     from paramserver.worker.api.streams.files import FileSource
     from paramserver.worker.api.streams.kafka import KafkaSource
     from paramserver.worker.api.streams.loop import Batch
     from paramserver.worker.api.streams.source import Source
     from paramserver.worker.bundled.data.columns import read_columns
     from paramserver.worker.checkpoint.change import Change
+    from paramserver.worker.concurrency.futures import Future
+    from paramserver.worker.device.scaling import LossScale
+    from paramserver.worker.publish.export import load_weights
+    from paramserver.worker.publish.publisher import Published, Publisher
+    from paramserver.worker.publish.subscriber import Subscriber, Weights
+    from paramserver.worker.publish.table_readers import TableCopy, TableReader, TableReaders
+    from paramserver.worker.types.consistency import ALLOW_STALE, LINEARIZABLE, bounded
+    from paramserver.worker.types.spec import Spec, asp, bsp, rounds, ssp
     from paramserver.worker.types.string_keys import hash_keys
     from paramserver.worker.types.table_spec import table
+    from paramserver.worker.types.tensors import Contributed, Pushed, Tensors
 
 _HOMES = {
     # The module that defines each public name. An empty string means that the name is itself a submodule.
     "Batch": "paramserver.worker.api.streams.loop",
-    "Client": "paramserver.worker",
-    "Contributed": "paramserver.worker",
+    "Client": "paramserver.worker.api.client.client",
+    "Contributed": "paramserver.worker.types.tensors",
     "Codec": "paramserver.numerics.types",
-    "ALLOW_STALE": "paramserver.worker",
-    "LINEARIZABLE": "paramserver.worker",
+    "ALLOW_STALE": "paramserver.worker.types.consistency",
+    "LINEARIZABLE": "paramserver.worker.types.consistency",
     "FileSource": "paramserver.worker.api.streams.files",
-    "Future": "paramserver.worker",
+    "Future": "paramserver.worker.concurrency.futures",
     "GradientCodec": "paramserver.numerics.types",
-    "Handover": "paramserver.worker",
+    "Handover": "paramserver.worker.api.model.handover",
     "KafkaSource": "paramserver.worker.api.streams.kafka",
-    "Link": "paramserver.worker",
-    "Lock": "paramserver.worker",
-    "LossScale": "paramserver.worker",
-    "Model": "paramserver.worker",
+    "Link": "paramserver.worker.api.link",
+    "Lock": "paramserver.worker.api.client.locks",
+    "LossScale": "paramserver.worker.device.scaling",
+    "Model": "paramserver.worker.api.model.model",
     "NonFinite": "paramserver.model.spec",
-    "Published": "paramserver.worker",
-    "Publisher": "paramserver.worker",
-    "Pushed": "paramserver.worker",
+    "Published": "paramserver.worker.publish.publisher",
+    "Publisher": "paramserver.worker.publish.publisher",
+    "Pushed": "paramserver.worker.types.tensors",
     "Reduction": "paramserver.model.spec",
     "Source": "paramserver.worker.api.streams.source",
-    "Spec": "paramserver.worker",
-    "Subscriber": "paramserver.worker",
+    "Spec": "paramserver.worker.types.spec",
+    "Subscriber": "paramserver.worker.publish.subscriber",
     "TensorSpec": "paramserver.model.spec",
     "Change": "paramserver.worker.checkpoint.change",
-    "Table": "paramserver.worker",
-    "TableCopy": "paramserver.worker",
-    "TableReader": "paramserver.worker",
-    "TableReaders": "paramserver.worker",
-    "TableRows": "paramserver.worker",
-    "Tables": "paramserver.worker",
-    "Tensors": "paramserver.worker",
+    "Table": "paramserver.worker.api.model.tables",
+    "TableCopy": "paramserver.worker.publish.table_readers",
+    "TableReader": "paramserver.worker.publish.table_readers",
+    "TableReaders": "paramserver.worker.publish.table_readers",
+    "TableRows": "paramserver.worker.api.model.tables",
+    "Tables": "paramserver.worker.api.model.tables",
+    "Tensors": "paramserver.worker.types.tensors",
     "Tls": "paramserver.net.tls",
-    "Weights": "paramserver.worker",
+    "Weights": "paramserver.worker.publish.subscriber",
     "adagrad": "paramserver.numerics.optimizers",
     "adam": "paramserver.numerics.optimizers",
     "adamw": "paramserver.numerics.optimizers",
     "aio": "",
-    "asp": "paramserver.worker",
-    "bounded": "paramserver.worker",
-    "bsp": "paramserver.worker",
-    "connect": "paramserver.worker",
+    "asp": "paramserver.worker.types.spec",
+    "bounded": "paramserver.worker.types.consistency",
+    "bsp": "paramserver.worker.types.spec",
+    "connect": "paramserver.worker.api.client.client",
     "errors": "",
     "ftrl": "paramserver.numerics.tables.optimizers",
     "flower": "",
     "hash_keys": "paramserver.worker.types.string_keys",
     "jax": "",
     "lightning": "",
-    "load_weights": "paramserver.worker",
+    "load_weights": "paramserver.worker.publish.export",
     "momentum": "paramserver.numerics.optimizers",
     "read_columns": "paramserver.worker.bundled.data.columns",
-    "replay": "paramserver.worker",
+    "replay": "paramserver.worker.api.replaying",
     "rmsprop": "paramserver.numerics.optimizers",
-    "rounds": "paramserver.worker",
-    "ssp": "paramserver.worker",
+    "rounds": "paramserver.worker.types.spec",
+    "ssp": "paramserver.worker.types.spec",
     "rowwise_adagrad": "paramserver.numerics.tables.optimizers",
     "sgd": "paramserver.numerics.optimizers",
     "table": "paramserver.worker.types.table_spec",

@@ -12,8 +12,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
+from paramserver.errors import InvalidArgument
 from paramserver.net import tls
-from paramserver.worker.errors import InvalidArgument
 
 SERVERS = "PARAMSERVER_SERVERS"
 SESSION = "PARAMSERVER_SESSION"

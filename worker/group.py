@@ -14,8 +14,9 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-from paramserver.worker import errors, plain_data
-from paramserver.worker.errors import InvalidArgument, ParameterServerError
+from paramserver import errors
+from paramserver.errors import InvalidArgument, ParameterServerError
+from paramserver.worker import plain_data
 
 T = TypeVar("T")
 

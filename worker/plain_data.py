@@ -16,9 +16,9 @@ from typing import Any
 
 import numpy as np
 
+from paramserver.errors import InvalidArgument
 from paramserver.worker.device.arrays import check_plain
 from paramserver.worker.device.caller import copy_to_host, is_cupy
-from paramserver.worker.errors import InvalidArgument
 
 SUPPORTED = "None, numbers, strings, bytes, lists, tuples, sets, dictionaries, NumPy arrays and dense PyTorch tensors"
 _LENGTH = struct.Struct("<I")

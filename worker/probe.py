@@ -13,10 +13,10 @@ from typing import Self
 
 from paramserver.common import rehearsal
 from paramserver.common.checksum import digest
+from paramserver.errors import FailedPrecondition
 from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import Values, floats
 from paramserver.worker.concurrency.own_time import own_time
-from paramserver.worker.errors import FailedPrecondition
 
 _POLL_S = 0.05
 _DELAY_S_MAX = 2.0

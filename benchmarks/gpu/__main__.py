@@ -23,8 +23,8 @@ from typing import Any
 from benchmarks.common import machine, results
 from benchmarks.gpu import checks, rates, training
 from benchmarks.gpu.report import blanked, judged
+from paramserver.errors import InvalidArgument
 from paramserver.worker import device as devices
-from paramserver.worker.errors import InvalidArgument
 
 PARTS = ("checks", "gather", "codecs", "copies", "overlap", "training")
 

@@ -32,10 +32,10 @@ from benchmarks.unattended.job import Job, state_of
 from benchmarks.unattended.redundancy import view_if_redundant
 from benchmarks.unattended.report import Result
 from benchmarks.unattended.worker import RANKS
+from paramserver.errors import ParameterServerError
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.hosts import Hosts
 from paramserver.processes.errors import ProcessError
-from paramserver.worker.errors import ParameterServerError
 
 SHRINK, REPLACE = "shrink", "replace"
 SERVER_COUNTS = {SHRINK: 9, REPLACE: 3}

@@ -23,9 +23,9 @@ import numpy as np
 
 import paramserver
 from paramserver.common.errors import Refusal
+from paramserver.errors import DeadlineExceeded, ParameterServerError
 from paramserver.lab.chaos.flood import NICE, yield_to_servers
 from paramserver.wire.frames import BlockFrame, PushFrame
-from paramserver.worker.errors import DeadlineExceeded, ParameterServerError
 from paramserver.worker.transport.channels import GrpcNetwork
 from paramserver.worker.transport.network import PushMethod, PushStream
 

@@ -45,11 +45,11 @@ from benchmarks.unattended.worker import RANKS
 from paramserver.admin import certificates
 from paramserver.admin.requests import ClusterView
 from paramserver.consensus.core.protocols import PAXOS, RAFT
+from paramserver.errors import ParameterServerError
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
 from paramserver.lab.hosts import HOSTS_MAX, Hosts
 from paramserver.net.tls import SERVER_NAME
 from paramserver.processes.errors import ProcessError
-from paramserver.worker.errors import ParameterServerError
 
 POLL_S = 1.0
 CALM_STEPS = 3

@@ -44,6 +44,15 @@ from paramserver.common.checksum import block_digest
 from paramserver.common.conditions import BUSY
 from paramserver.common.listing import listed
 from paramserver.consensus.core.dataclass import dataclass
+from paramserver.errors import (
+    CheckpointError,
+    DeadlineExceeded,
+    FailedPrecondition,
+    Gone,
+    NotFound,
+    ParameterServerError,
+    RankTaken,
+)
 from paramserver.model import clocks
 from paramserver.model.grouped_update import first_scalars
 from paramserver.model.layout import Layout
@@ -63,15 +72,6 @@ from paramserver.worker.checkpoint.save import needed_rates
 from paramserver.worker.checkpoint.tables import saved_bytes
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion, Round
 from paramserver.worker.cluster.companions import owner_of
-from paramserver.worker.errors import (
-    CheckpointError,
-    DeadlineExceeded,
-    FailedPrecondition,
-    Gone,
-    NotFound,
-    ParameterServerError,
-    RankTaken,
-)
 from paramserver.worker.publish.connection import connection_of
 from paramserver.worker.publish.contents import NamedTensors
 from paramserver.worker.publish.publisher import KEEP_MAX, Publisher

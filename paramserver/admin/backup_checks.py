@@ -23,6 +23,7 @@ from paramserver.admin.backup_folder import (
     check_file,
 )
 from paramserver.common.listing import listed
+from paramserver.errors import ParameterServerError
 from paramserver.model import clocks, grouped_update
 from paramserver.model.spec import Mode, NonFinite
 from paramserver.numerics.tables.keys import buckets_of
@@ -31,7 +32,6 @@ from paramserver.server.shard.machine.commands import CheckpointOrigin
 from paramserver.wire.records import STATE_BYTES_MAX
 from paramserver.worker.checkpoint import files, shared_state
 from paramserver.worker.checkpoint.contents import Checkpoint, overflow_warning
-from paramserver.worker.errors import ParameterServerError
 from paramserver.worker.publish.contents import Bytes, NamedTensors, packed
 from paramserver.worker.publish.runs.manifest import Manifest as RunManifest
 from paramserver.worker.publish.runs.manifest import unframed

@@ -19,6 +19,7 @@ from pathlib import Path
 from types import TracebackType
 
 from paramserver.admin.backup_folder import Progress, StoredToken
+from paramserver.errors import NotFound, ParameterServerError
 from paramserver.model.spec import Mode
 from paramserver.model.versions import needed_together
 from paramserver.numerics.optimizers import Replace
@@ -27,7 +28,6 @@ from paramserver.worker.api.client.client import Client
 from paramserver.worker.checkpoint.save import SMALLEST_LEASE_MS, Saved
 from paramserver.worker.cluster.catalogue import Description, PinGrant, PublishedVersion, published_of, rates_of
 from paramserver.worker.cluster.companions import owner_of
-from paramserver.worker.errors import NotFound, ParameterServerError
 from paramserver.worker.publish.connection import HOLD_S
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX
 

@@ -29,6 +29,7 @@ from paramserver.admin.rescue_limits import CommonMoment, NoCommonMoment
 from paramserver.admin.rescue_replay import Edit, Limit, Push, ReplayedGroup
 from paramserver.admin.rescued_model import RescuedModel
 from paramserver.admin.survivors import Survivors
+from paramserver.errors import ParameterServerError
 from paramserver.model.companions import Companion, companion
 from paramserver.model.fragments import fragmented_runs
 from paramserver.model.spec import Mode
@@ -43,7 +44,6 @@ from paramserver.wire.records import Record
 from paramserver.worker.checkpoint import files, shared_state
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.cluster.catalogue import PublishedVersion, published_of, rounds_of
-from paramserver.worker.errors import ParameterServerError
 from paramserver.worker.publish.deltas import Delta
 from paramserver.worker.publish.held import VersionCache
 from paramserver.worker.publish.runs.history import History, find

@@ -46,7 +46,7 @@ def told(*, offers_stale: bool = False) -> Iterator[None]:
 
     With `offers_stale`, the hint of a read that has timed out names --allow-stale.
     """
-    from paramserver.worker import errors
+    from paramserver import errors
     from paramserver.worker.types.consistency import STALE_ADVICE
 
     try:

@@ -13,13 +13,13 @@ import cupy
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.errors import ParameterServerError
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.numerics.optimizers import sgd
 from paramserver.worker import device as devices
 from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.api.link import Link
 from paramserver.worker.device.caller import on_gpu
-from paramserver.worker.errors import ParameterServerError
 from paramserver.worker.publish.publisher import Publisher
 from paramserver.worker.types.table_spec import table
 

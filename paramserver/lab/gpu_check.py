@@ -17,12 +17,12 @@ from typing import Any, NamedTuple
 
 import torch
 
+from paramserver.errors import ParameterServerError
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.adapters.pytorch.optimizer.api import DistributedOptimizer
 from paramserver.worker.adapters.pytorch.run.api import Run
 from paramserver.worker.adapters.pytorch.run.store.slots import Buffer
 from paramserver.worker.adapters.versions import release
-from paramserver.worker.errors import ParameterServerError
 
 STEPS = 4
 LAYERS, WIDTH = 5, 1024

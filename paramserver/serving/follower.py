@@ -15,10 +15,7 @@ import threading
 import time
 from collections.abc import Callable
 
-from paramserver.serving.replica import LoadedVersions
-from paramserver.serving.rows import RowAccess
-from paramserver.worker.api.client.client import Client
-from paramserver.worker.errors import (
+from paramserver.errors import (
     DeadlineExceeded,
     FailedPrecondition,
     InvalidArgument,
@@ -26,6 +23,9 @@ from paramserver.worker.errors import (
     ParameterServerError,
     Unavailable,
 )
+from paramserver.serving.replica import LoadedVersions
+from paramserver.serving.rows import RowAccess
+from paramserver.worker.api.client.client import Client
 from paramserver.worker.publish.subscriber import Subscriber
 
 log = logging.getLogger(__name__)

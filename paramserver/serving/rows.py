@@ -18,14 +18,14 @@ from typing import Any
 
 import numpy as np
 
-from paramserver.worker.api.model.model import Model
-from paramserver.worker.errors import (
+from paramserver.errors import (
     DeadlineExceeded,
     FailedPrecondition,
     NotFound,
     ParameterServerError,
     Unavailable,
 )
+from paramserver.worker.api.model.model import Model
 from paramserver.worker.publish.table_following import RowsGone
 from paramserver.worker.types.consistency import ALLOW_STALE, LINEARIZABLE
 

@@ -23,13 +23,13 @@ from functools import partial
 from typing import Any, NoReturn
 
 from paramserver.consensus.transport.addresses import split
+from paramserver.errors import Closed, DeadlineExceeded, InvalidArgument, Unavailable
 from paramserver.http import Answer, HttpServer, client_left, said
 from paramserver.serving.figures import CONTENT_TYPE, Figures
 from paramserver.serving.predictors import Maker, MissingTensor
 from paramserver.serving.replica import LoadedVersion, LoadedVersions, PredictorFailed, PredictorUnavailable
 from paramserver.serving.sources import Source
 from paramserver.text import escape
-from paramserver.worker.errors import Closed, DeadlineExceeded, InvalidArgument, Unavailable
 
 log = logging.getLogger(__name__)
 

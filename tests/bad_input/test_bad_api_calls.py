@@ -13,10 +13,10 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver import errors
 from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import sgd
 from paramserver.server.catalogue.models.mismatch import mismatch
-from paramserver.worker import errors
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model
 from tests.unit.worker.client_time import skip_client_waits

@@ -12,9 +12,9 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver import errors
 from paramserver.cli import entry
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.worker import errors
 from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.cluster.catalogue import Catalogue

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.worker import errors
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.push.rounds import MemberEngine
 

@@ -18,12 +18,12 @@ from paramserver.admin import backup, backup_folder, certificates
 from paramserver.admin.requests import Admin
 from paramserver.cli import entry
 from paramserver.common.errors import CLOSED_CAUSE
+from paramserver.errors import DeadlineExceeded
 from paramserver.lab import records
 from paramserver.lab.cluster import Cluster
 from paramserver.net.tls import ACCESS_TOKEN
 from paramserver.processes.child import Child
 from paramserver.worker.api.client.client import waits_for_opening
-from paramserver.worker.errors import DeadlineExceeded
 from tests.process import tls_helpers
 from tests.process.metrics_helpers import samples
 from tests.process.small import SMALL

@@ -12,8 +12,8 @@ import pytest
 
 import paramserver
 from paramserver.admin import status
+from paramserver.errors import DeadlineExceeded
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.worker.errors import DeadlineExceeded
 from tests.process.raw_client import LONG_LEASE, TIMEOUT_S, Client, caught_up, detail
 from tests.process.reads_helpers import Reader, opened, step
 

@@ -7,8 +7,8 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver.errors import DeadlineExceeded
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.worker.errors import DeadlineExceeded
 from paramserver.worker.transport.retry import DefaultTimeout
 
 SLOW_READS = """

@@ -14,10 +14,10 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver import Model
 from paramserver.admin.status import reached
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.processes.child import Child
-from paramserver.worker import Model
 from tests.compat.archives import UNPACKED, environment_of, previous_release
 from tests.process import counting_worker
 from tests.process.small import SMALL

@@ -23,13 +23,13 @@ from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.schedule import MS
+from paramserver.errors import FailedPrecondition, Gone, NotFound, RankTaken
 from paramserver.lab.simulation.process import SimulatedProcess
 from paramserver.lab.simulation.system import SystemLoad, draw_system_case, run_load
 from paramserver.model.spec import Mode, NonFinite
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.shard.machine.machine import ShardMachine
-from paramserver.worker.errors import FailedPrecondition, Gone, NotFound, RankTaken
 from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.contents import packed
 from paramserver.worker.publish.publishing import Published, Publishing, Retention

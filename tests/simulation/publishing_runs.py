@@ -14,10 +14,10 @@ import numpy as np
 
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.report import Report
+from paramserver.errors import FailedPrecondition, NotFound, RankTaken
 from paramserver.lab.simulation.system import draw_system_case, run_load
 from paramserver.model.spec import NonFinite
 from paramserver.server.catalogue.state import ModelRecord
-from paramserver.worker.errors import FailedPrecondition, NotFound, RankTaken
 from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.contents import packed
 from paramserver.worker.publish.parts import PartPublishing

@@ -11,6 +11,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from paramserver import errors
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.report import Report
@@ -23,7 +24,7 @@ from paramserver.lab.simulation.worker import REST_S, STEP_TIMEOUT_S
 from paramserver.model.spec import Mode, NonFinite, Reduction
 from paramserver.numerics.optimizers import momentum
 from paramserver.wire.frames import PushKind
-from paramserver.worker import errors, plain_data
+from paramserver.worker import plain_data
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.positions import decoded

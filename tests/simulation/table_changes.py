@@ -8,6 +8,7 @@ from functools import partial
 import numpy as np
 
 from paramserver.consensus.simulation.errors import Violated
+from paramserver.errors import FailedPrecondition, NotFound
 from paramserver.lab.simulation import campaign
 from paramserver.lab.simulation.calls import address_of
 from paramserver.lab.simulation.changer import SimulatedChanger
@@ -26,7 +27,6 @@ from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.cluster.discovery import Discovery
 from paramserver.worker.cluster.network import ClusterNetwork
 from paramserver.worker.cluster.routing import Routes
-from paramserver.worker.errors import FailedPrecondition, NotFound
 from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.tables.edits import RowEditor
 from paramserver.worker.tables.loading import pages_of

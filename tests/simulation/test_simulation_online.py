@@ -14,6 +14,7 @@ import pytest
 
 from paramserver.admin import backup
 from paramserver.cli import main
+from paramserver.errors import CheckpointError, DeadlineExceeded, FailedPrecondition
 from paramserver.lab.simulation import campaign
 from paramserver.lab.simulation.online import counter, operators, outages, readers, run
 from paramserver.lab.simulation.online.events import COPIES_MAX, Event, Kind, Level, Reader, Story, draw_story
@@ -24,7 +25,6 @@ from paramserver.lab.simulation.unattended.world import World
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.lookup import TableRows
 from paramserver.worker.api.model.model import Model
-from paramserver.worker.errors import CheckpointError, DeadlineExceeded, FailedPrecondition
 from tests.mutations import catalogue
 from tests.simulation.seeds import find_failure, run_until
 

@@ -16,12 +16,12 @@ import numpy.typing as npt
 
 from paramserver.common.checksum import digest
 from paramserver.common.listing import listed
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.adapters.local_steps.replica import TensorEntry, TensorRole
 from paramserver.worker.adapters.local_steps.run import DiLoCoRun
 from paramserver.worker.adapters.local_steps.settings import USUAL_OUTER, DiLoCoSettings
 from paramserver.worker.api.client.client import Client
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.types.tensors import Array
 

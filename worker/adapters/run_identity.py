@@ -24,11 +24,11 @@ import numpy as np
 
 from paramserver.common.checksum import digest
 from paramserver.common.listing import listed
+from paramserver.errors import FailedPrecondition, ParameterServerError
 from paramserver.model.spec import Mode
 from paramserver.wire.records import RUN_KEY
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model, steps_of
-from paramserver.worker.errors import FailedPrecondition, ParameterServerError
 
 log = logging.getLogger("paramserver")
 

@@ -19,10 +19,10 @@ from vllm.distributed.weight_transfer.base import (
     WeightTransferUpdateInfo,
 )
 
+from paramserver.errors import DeadlineExceeded, FailedPrecondition, NotFound
 from paramserver.model.spec import Mode
 from paramserver.worker.api.arguments import check_version
 from paramserver.worker.api.client.client import Client, connect
-from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, NotFound
 from paramserver.worker.publish.names import unwrapped
 from paramserver.worker.publish.subscriber import Subscriber, Weights
 from paramserver.worker.publish.version_reader import LOOK_S

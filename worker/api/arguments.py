@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any, Literal, TypeAlias
 
+from paramserver.errors import InvalidArgument
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.numerics.optimizers import sgd
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import RANKS_MAX
 from paramserver.worker.device.arrays import array_of
-from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.push.initial_values import Initial
 from paramserver.worker.types.spec import Shapes, Spec, check_mode, check_name
 

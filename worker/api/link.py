@@ -17,6 +17,7 @@ import warnings
 from collections.abc import Mapping
 from typing import Any, cast
 
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.model.spec import NonFinite
 from paramserver.worker import device as devices
 from paramserver.worker.api.model.model import Model, components, steps_of
@@ -25,7 +26,6 @@ from paramserver.worker.device.backend import Array
 from paramserver.worker.device.incoming import Incoming
 from paramserver.worker.device.outgoing import Outgoing
 from paramserver.worker.device.scaling import LossScale
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.types.tensors import Tensors
 
 

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from paramserver.common.listing import shortened
+from paramserver.errors import InvalidArgument
 from paramserver.model.grouped_update import first_scalars, update_block, update_ungrouped
 from paramserver.model.layout import Layout
 from paramserver.model.plan import StepPlan
@@ -28,7 +29,6 @@ from paramserver.wire.block_runs import blocks_in
 from paramserver.wire.frames import PushKind
 from paramserver.worker.cluster.catalogue import Round, RoundMember
 from paramserver.worker.device.arrays import on_host
-from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.gradients import GradientPreparer, Norms
 from paramserver.worker.push.group_step import GroupStep

@@ -9,12 +9,12 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from paramserver.common.listing import listed
+from paramserver.errors import InvalidArgument
 from paramserver.model.history import Declared, Entry
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.numerics.optimizers import Replace, sgd
 from paramserver.numerics.optimizers.interface import decimal
 from paramserver.numerics.tables.spec import ROWS_MAX, TableSpec
-from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.tables.names import full_name, is_unnamed, places, with_members
 
 log = logging.getLogger("paramserver")

@@ -17,6 +17,7 @@ from typing import Any
 
 import numpy as np
 
+from paramserver.errors import FailedPrecondition, InvalidArgument, RankTaken
 from paramserver.model import clocks
 from paramserver.model.companions import EPOCHS
 from paramserver.model.grouped_update import first_scalars, joined_scalars, scalars_by_tensor
@@ -37,7 +38,6 @@ from paramserver.worker.cluster.catalogue import CHANGE_POLL_S, Catalogue, Descr
 from paramserver.worker.cluster.companions import delete_companions, delete_constants
 from paramserver.worker.device.arrays import array_of
 from paramserver.worker.device.batches import with_host_arrays
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, RankTaken
 from paramserver.worker.push.initial_values import RunInThread
 from paramserver.worker.tables.applied_rows import APPLIED_KEY
 from paramserver.worker.tables.edits import RowEditor

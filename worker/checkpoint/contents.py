@@ -35,6 +35,8 @@ import numpy.typing as npt
 
 from paramserver.common.checksum import digest
 from paramserver.common.listing import listed
+from paramserver.errors import CheckpointError
+from paramserver.errors import NonFinite as NonFiniteError
 from paramserver.model import history
 from paramserver.model.clocks import Clocks
 from paramserver.model.fragments import names_of
@@ -49,8 +51,6 @@ from paramserver.wire.records import Record
 from paramserver.worker.checkpoint.file_arrays import AnyArray, FileArray
 from paramserver.worker.checkpoint.file_flat import AnyFlat, array_of, flat_of, tensors_of
 from paramserver.worker.checkpoint.tables import SavedTable, verified
-from paramserver.worker.errors import CheckpointError
-from paramserver.worker.errors import NonFinite as NonFiniteError
 
 KIND = "paramserver checkpoint"
 VERSION = 9

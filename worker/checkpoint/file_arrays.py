@@ -21,6 +21,7 @@ import numpy.typing as npt
 import xxhash
 
 from paramserver.common.scratch_file import SYNC_BYTES, ScratchFile
+from paramserver.errors import CheckpointError
 from paramserver.worker.checkpoint.safetensors_format import (
     PARSE_ERRORS,
     TYPE_NAMES,
@@ -28,7 +29,6 @@ from paramserver.worker.checkpoint.safetensors_format import (
     build_header,
     parse_header,
 )
-from paramserver.worker.errors import CheckpointError
 
 SLICE_BYTES = 4 << 20
 _NUMBER_TYPES = {name: dtype for dtype, name in TYPE_NAMES.items() if dtype.kind in "iuf"}

@@ -13,10 +13,10 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from paramserver.common.scratch_file import ScratchFile
+from paramserver.errors import CheckpointError
 from paramserver.model.layout import Layout
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.checkpoint.file_arrays import AnyArray, FileArray
-from paramserver.worker.errors import CheckpointError
 
 IN_MEMORY_BYTES_MAX = 256 << 20
 """A checkpoint up to this size is saved and loaded in memory, which is faster and needs no temporary file."""

@@ -16,6 +16,7 @@ from typing import Any, BinaryIO, cast
 import numpy as np
 
 from paramserver.common.atomic_files import replacing
+from paramserver.errors import CheckpointError, InvalidArgument
 from paramserver.numerics.types import FLOAT
 from paramserver.worker.checkpoint.contents import TEXT_BYTES_MAX, Arrays, Checkpoint, weights_of
 from paramserver.worker.checkpoint.file_arrays import (
@@ -30,7 +31,6 @@ from paramserver.worker.checkpoint.file_arrays import (
 from paramserver.worker.checkpoint.file_flat import is_large
 from paramserver.worker.checkpoint.fragments import packed_all, unpacked_all
 from paramserver.worker.checkpoint.tables import DIGESTS, SPECS, TABLES
-from paramserver.worker.errors import CheckpointError, InvalidArgument
 
 SAFETENSORS, NPZ = ".safetensors", ".npz"
 TEXT = "paramserver"

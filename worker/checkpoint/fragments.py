@@ -10,9 +10,9 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
+from paramserver.errors import CheckpointError
 from paramserver.model.fragments import are_fragments, fragment_name
 from paramserver.worker.checkpoint.contents import KIND, Arrays, Checkpoint, packed, read_text, unpacked
-from paramserver.worker.errors import CheckpointError
 
 
 def name_of(fragments: Sequence[Checkpoint]) -> str:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, TypeAlias
 
+from paramserver.errors import FailedPrecondition, InvalidArgument, NotFound, ParameterServerError
 from paramserver.model import clocks
 from paramserver.model.layout import Layout
 from paramserver.model.replacement import Replacement
@@ -30,7 +31,6 @@ from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.rank_values import RankValueCalls
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.callbacks import Progress
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, ParameterServerError
 from paramserver.worker.push.initial_values import Sender, SentByCaller
 from paramserver.worker.tables.loading import RowLoader
 from paramserver.worker.transport.network import Network

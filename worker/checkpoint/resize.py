@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from paramserver.common.listing import listed
+from paramserver.errors import FailedPrecondition
 from paramserver.model import clocks
 from paramserver.model.clocks import Clocks
 from paramserver.wire import offsets
@@ -20,7 +21,6 @@ from paramserver.wire.records import POSITION_KEY, STATE_BYTES_MAX, TRACKED_KEY,
 from paramserver.worker import plain_data
 from paramserver.worker.checkpoint.contents import Checkpoint, padded
 from paramserver.worker.checkpoint.half_pushes import applied_rows
-from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.tables.applied_rows import APPLIED_KEY
 
 log = logging.getLogger("paramserver")

@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from paramserver.errors import FailedPrecondition, Gone, NotFound, ParameterServerError
 from paramserver.model.layout import Layout
 from paramserver.numerics.types import Flat
 from paramserver.wire.records import Record
@@ -27,7 +28,6 @@ from paramserver.worker.cluster.rank_values import RankValueCalls
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.concurrency.tasks import first_of, with_background
-from paramserver.worker.errors import FailedPrecondition, Gone, NotFound, ParameterServerError
 from paramserver.worker.pull.puller import Puller
 from paramserver.worker.pull.replicas import ReplicaChooser
 from paramserver.worker.tables.pages import PageReader

@@ -15,6 +15,7 @@ from dataclasses import replace
 import numpy as np
 
 from paramserver.common.conditions import Condition
+from paramserver.errors import FailedPrecondition, Gone, NotFound
 from paramserver.model.companions import store_of
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode
@@ -27,7 +28,6 @@ from paramserver.worker.cluster.catalogue import Catalogue, Description, PinGran
 from paramserver.worker.cluster.companions import store_spec, stores_in
 from paramserver.worker.concurrency.callbacks import Progress
 from paramserver.worker.concurrency.tasks import with_background
-from paramserver.worker.errors import FailedPrecondition, Gone, NotFound
 from paramserver.worker.transport.retry import Backoff, BackoffOptions
 
 KEY = "shared"

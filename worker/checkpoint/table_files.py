@@ -23,13 +23,13 @@ from paramserver.common.atomic_files import replacing
 from paramserver.common.delimited import DelimitedFile, Line, split, trimmed
 from paramserver.common.listing import listed
 from paramserver.common.textfiles import TextFileError
+from paramserver.errors import CheckpointError, InvalidArgument
 from paramserver.numerics.tables.keys import Keys
 from paramserver.numerics.tables.pages import PAGE_BYTES
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.checkpoint.csv_head import KEY, KEY_NAME, table_head, without_footer
 from paramserver.worker.checkpoint.table_parts import committed_parts
-from paramserver.worker.errors import CheckpointError, InvalidArgument
 
 _INDEX = re.compile(r"|Unnamed: \d+(\.\d+)?|__index_level_\d+__|__null_dask_index__")
 """The names that pandas and Dask give to an index without a name."""

@@ -16,6 +16,7 @@ from typing import Any, ClassVar
 import numpy as np
 
 from paramserver.common.listing import listed
+from paramserver.errors import CheckpointError, InvalidArgument
 from paramserver.numerics.tables.keys import Keys, buckets_of, hashed
 from paramserver.numerics.tables.pages import PAGE_BYTES
 from paramserver.numerics.tables.spec import MEMBER_BITS, ROWS_MAX, TableSpec
@@ -25,7 +26,6 @@ from paramserver.worker.checkpoint.csv_head import KEY_NAME
 from paramserver.worker.checkpoint.file_arrays import FileArray, Spool, open_safetensors
 from paramserver.worker.checkpoint.files import SAFETENSORS, TEXT
 from paramserver.worker.checkpoint.tables import DIGESTS, KEYS, TABLES, WEIGHTS, array_name
-from paramserver.worker.errors import CheckpointError, InvalidArgument
 from paramserver.worker.tables.arrays import pair_of
 from paramserver.worker.tables.names import Place, is_unnamed, place_of, places, with_members
 

@@ -8,7 +8,7 @@ import re
 from pathlib import Path
 
 from paramserver.common.listing import listed
-from paramserver.worker.errors import CheckpointError
+from paramserver.errors import CheckpointError
 
 log = logging.getLogger("paramserver")
 

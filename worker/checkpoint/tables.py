@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from paramserver.errors import CheckpointError, InvalidArgument
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.tables.keys import hashed, unhashed
 from paramserver.numerics.tables.optimizers import RowOptimizer, retuned, slot_columns
@@ -23,7 +24,6 @@ from paramserver.numerics.tables.pages import PAGE_BYTES, STEP, Page
 from paramserver.numerics.tables.spec import COUNTERS_PER_BLOCK, MEMBER_BITS, ROWS_MAX, TableSpec, described
 from paramserver.numerics.types import FLOAT
 from paramserver.worker.checkpoint.file_arrays import FileArray, Spool
-from paramserver.worker.errors import CheckpointError, InvalidArgument
 from paramserver.worker.tables.arrays import check_names
 from paramserver.worker.tables.names import place_of
 

@@ -12,9 +12,9 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 
 from paramserver.common.listing import listed
+from paramserver.errors import RankTaken
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.rank_lease import claim_free, is_kept_by_this_process
-from paramserver.worker.errors import RankTaken
 from paramserver.worker.transport.retry import Backoff, BackoffOptions
 
 log = logging.getLogger("paramserver")

@@ -11,10 +11,10 @@ from pathlib import Path
 from paramserver.common import wait_notes
 from paramserver.common.errors import Refusal
 from paramserver.common.listing import listed
+from paramserver.errors import ParameterServerError
 from paramserver.model.spec import RANKS_DEFAULT
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.awaited import awaited
-from paramserver.worker.errors import ParameterServerError
 from paramserver.worker.transport.network import Method, Network
 
 log = logging.getLogger("paramserver")

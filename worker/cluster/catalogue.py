@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.common.listing import listed
+from paramserver.errors import FailedPrecondition, NotFound, ParameterServerError, SpecMismatch
 from paramserver.model.layout import Layout
 from paramserver.model.replacement import Replacement
 from paramserver.model.run_versions import REVISION, RUN_LAYOUT
@@ -34,7 +35,6 @@ from paramserver.worker.cluster.leader_calls import LeaderCalls
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.cluster.session import Session
 from paramserver.worker.concurrency.tasks import first_of
-from paramserver.worker.errors import FailedPrecondition, NotFound, ParameterServerError, SpecMismatch
 from paramserver.worker.transport.network import Method, Network
 from paramserver.worker.transport.refusals import to_error
 

@@ -9,11 +9,11 @@ import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 
 from paramserver.common.names import composed
+from paramserver.errors import FailedPrecondition, NotFound
 from paramserver.model.companions import INTERNAL, Companion, Internal, companion, internal
 from paramserver.model.spec import SMALL_MODEL_BYTES, Mode, NonFinite, Reduction, optimizer_fields, usual_block_bytes
 from paramserver.numerics.optimizers import Replace, sgd
 from paramserver.worker.cluster.catalogue import Catalogue, Description, ModelSummary
-from paramserver.worker.errors import FailedPrecondition, NotFound
 from paramserver.worker.types.spec import Spec
 
 TENSOR = "bytes"

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 
 from paramserver.common.errors import Reason, Refusal, shown
 from paramserver.common.listing import listed
+from paramserver.errors import Unavailable
 from paramserver.net import hosts, resolver
 from paramserver.net.access import Access
 from paramserver.net.identity import ClusterIdentity, Metadata
@@ -26,7 +27,6 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.cluster.session import Remembered
 from paramserver.worker.concurrency.user_threads import run_in_thread
-from paramserver.worker.errors import Unavailable
 from paramserver.worker.transport.network import Method, Names, Network
 from paramserver.worker.transport.refusals import transient
 from paramserver.worker.transport.retry import Backoff, BackoffOptions

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 
-from paramserver.worker.errors import ResourceExhausted
+from paramserver.errors import ResourceExhausted
 
 FREE_MIN = 9
 """The number of file descriptors that the first client in a process needs before it opens any connection."""

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from paramserver.common.errors import Reason
 from paramserver.common.names import NAME_CHARACTERS_MAX
+from paramserver.errors import FailedPrecondition, NotFound
 from paramserver.model.fragments import are_fragments, fragment_name
 from paramserver.model.spec import Mode
 from paramserver.worker.cluster.catalogue import Catalogue, Description
-from paramserver.worker.errors import FailedPrecondition, NotFound
 
 
 async def fragments_of(catalogue: Catalogue, run: str) -> list[Description]:

@@ -16,14 +16,14 @@ import logging
 import math
 from typing import Any
 
-from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.worker.cluster.catalogue import Catalogue
-from paramserver.worker.errors import (
+from paramserver.errors import (
     Cancelled,
     DeadlineExceeded,
     FailedPrecondition,
     ParameterServerError,
 )
+from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.transport.network import Method
 
 log = logging.getLogger("paramserver")

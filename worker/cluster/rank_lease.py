@@ -21,14 +21,14 @@ import weakref
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
-from paramserver.worker.cluster.catalogue import Catalogue, Description, RankGrant
-from paramserver.worker.errors import (
+from paramserver.errors import (
     FailedPrecondition,
     NotFound,
     ParameterServerError,
     RankTaken,
     ResourceExhausted,
 )
+from paramserver.worker.cluster.catalogue import Catalogue, Description, RankGrant
 from paramserver.worker.transport.retry import JITTER, Backoff, BackoffOptions
 
 RENEWALS_A_LEASE = 4

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 
 from paramserver.common.conditions import Condition
+from paramserver.errors import FailedPrecondition
 from paramserver.numerics.types import float32
 from paramserver.worker.cluster.catalogue import Catalogue, Description
-from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.transport.retry import Backoff, BackoffOptions
 
 

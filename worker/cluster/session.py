@@ -39,11 +39,11 @@ from paramserver.common.atomic_files import write_atomically
 from paramserver.common.file_names import sibling
 from paramserver.common.names import composed
 from paramserver.common.textfiles import TextFileError, decoded
+from paramserver.errors import SessionFileError
 from paramserver.net.identity import ClusterIdentity
 from paramserver.net.one_cluster import identity_of
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.environment import NO_SPAWN, SESSION
-from paramserver.worker.errors import SessionFileError
 
 log = logging.getLogger("paramserver")
 

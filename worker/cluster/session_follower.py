@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 
+from paramserver.errors import SessionFileError
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.session import SessionFile
-from paramserver.worker.errors import SessionFileError
 
 log = logging.getLogger("paramserver")
 

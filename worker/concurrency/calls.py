@@ -14,12 +14,12 @@ from collections.abc import Callable, Collection, Coroutine
 from typing import Any, NoReturn, TypeVar
 
 from paramserver.common.errors import Refusal
+from paramserver.errors import Closed, Forked
 from paramserver.worker.concurrency import interpreter_exit
 from paramserver.worker.concurrency.event_loop import LoopThread
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.concurrency.own_time import own_time
 from paramserver.worker.concurrency.within import within
-from paramserver.worker.errors import Closed, Forked
 from paramserver.worker.transport.refusals import to_error
 from paramserver.worker.transport.retry import Budget, Recovery
 

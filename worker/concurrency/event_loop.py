@@ -16,10 +16,10 @@ from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
 from paramserver.common.polling import BatchingSelector
+from paramserver.errors import Closed
 from paramserver.worker.concurrency import interpreter_exit
 from paramserver.worker.concurrency.callbacks import Callbacks
 from paramserver.worker.concurrency.user_threads import run_in_thread
-from paramserver.worker.errors import Closed
 
 T = TypeVar("T")
 

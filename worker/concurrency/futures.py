@@ -7,9 +7,9 @@ import concurrent.futures
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
 
+from paramserver.errors import Cancelled, FailedPrecondition, ParameterServerError
 from paramserver.worker.concurrency import interpreter_exit
 from paramserver.worker.concurrency.event_loop import LoopTask, outcome
-from paramserver.worker.errors import Cancelled, FailedPrecondition, ParameterServerError
 from paramserver.worker.transport.retry import Budget
 
 T = TypeVar("T")

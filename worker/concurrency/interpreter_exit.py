@@ -18,7 +18,7 @@ import weakref
 from collections.abc import Callable
 from typing import Protocol
 
-from paramserver.worker.errors import ParameterServerError
+from paramserver.errors import ParameterServerError
 
 _begun = False
 

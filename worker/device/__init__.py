@@ -22,13 +22,13 @@ from typing import Any, Literal
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.errors import InvalidArgument
 from paramserver.worker.device.backend import Backend
 from paramserver.worker.device.caller import copy_to_host, is_cupy, on_gpu
 from paramserver.worker.device.cuda import Cuda
 from paramserver.worker.device.guard import guarded
 from paramserver.worker.device.host import HostBackend
 from paramserver.worker.device.probe import Gpu, found
-from paramserver.worker.errors import InvalidArgument
 
 Prefer = Literal["auto", "numpy", "cupy"]
 CHOICES: tuple[Prefer, ...] = ("auto", "numpy", "cupy")

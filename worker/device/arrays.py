@@ -21,13 +21,13 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.common.listing import listed
+from paramserver.errors import DeviceFailed, InvalidArgument
 from paramserver.numerics.codecs import Codec, encode
 from paramserver.worker.device.batches import copy_all_to_device, copy_all_to_host
 from paramserver.worker.device.caller import Caller, copy_to_host, import_dlpack, is_cupy
 from paramserver.worker.device.dlpack import DlpackWrapper
 from paramserver.worker.device.guard import guarded
 from paramserver.worker.device.installation import install_hint
-from paramserver.worker.errors import DeviceFailed, InvalidArgument
 
 if TYPE_CHECKING:
     from paramserver.worker.device.spread import Spread

@@ -20,13 +20,13 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.errors import InvalidArgument
 from paramserver.numerics.codecs import Codec
 from paramserver.worker.device import kernels
 from paramserver.worker.device.arrays import array_of, cupy_of, floats_of, on_cuda
 from paramserver.worker.device.backend import Array, HostArray, Stream
 from paramserver.worker.device.caller import Caller, current_stream, has_context, on_gpu, order
 from paramserver.worker.device.guard import guarded
-from paramserver.worker.errors import InvalidArgument
 
 _ENCODE = {Codec.BF16: "encode_bf16", Codec.FP16: "encode_fp16"}
 _DECODE = {Codec.BF16: "decode_bf16", Codec.FP16: "decode_fp16"}

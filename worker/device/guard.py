@@ -17,8 +17,8 @@ import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from paramserver.errors import DeviceFailed, DeviceOutOfMemory
 from paramserver.worker.device.installation import install_hint, installed
-from paramserver.worker.errors import DeviceFailed, DeviceOutOfMemory
 
 _MODULES = frozenset({"cupy", "cupyx", "cupy_backends"})
 _OF_CUDA = frozenset({"CUDARuntimeError", "CUDADriverError"})

@@ -11,11 +11,11 @@ from contextlib import suppress
 
 import numpy as np
 
+from paramserver.errors import DeviceFailed, FailedPrecondition
 from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import Codec, Encoded
 from paramserver.numerics.types import FLOAT
 from paramserver.worker.device.backend import Array, Backend
-from paramserver.worker.errors import DeviceFailed, FailedPrecondition
 from paramserver.worker.types.tensors import NO_VERSION, StagedWeights
 
 PIECE_ELEMENTS = 1 << 20

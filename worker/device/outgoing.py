@@ -21,12 +21,12 @@ from typing import Any
 import numpy as np
 
 from paramserver.common.listing import listed
+from paramserver.errors import DeviceFailed, InvalidArgument
 from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import Codec, Encoded, Values
 from paramserver.numerics.types import FLOAT
 from paramserver.worker.device.backend import Array, Backend, HostArray, TensorGroup
 from paramserver.worker.device.kernels import LIMITS, NOTHING
-from paramserver.worker.errors import DeviceFailed, InvalidArgument
 
 BUCKET_BYTES = 4 << 20
 """The bucket size in bytes of float32 data. It is large enough for full copy bandwidth, and small enough that little

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 
-from paramserver.worker.errors import InvalidArgument
+from paramserver.errors import InvalidArgument
 
 
 class LossScale:

@@ -16,10 +16,10 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from paramserver.errors import Cancelled, DeadlineExceeded, NotFound, ParameterServerError, Unavailable
 from paramserver.model.spec import NonFinite
 from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S
 from paramserver.worker.concurrency.futures import Future, settled
-from paramserver.worker.errors import Cancelled, DeadlineExceeded, NotFound, ParameterServerError, Unavailable
 from paramserver.worker.publish import publisher as blocking
 from paramserver.worker.publish.publishing import KEEP, KEEP_DELTAS, Published, Retention
 from paramserver.worker.publish.subscriber import Subscriber as BlockingSubscriber

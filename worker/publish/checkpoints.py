@@ -17,8 +17,8 @@ from typing import Any
 import numpy as np
 
 from paramserver.common.listing import listed
+from paramserver.errors import CheckpointError, InvalidArgument, ParameterServerError, ProtocolError
 from paramserver.model.spec import NonFinite
-from paramserver.worker.errors import CheckpointError, InvalidArgument, ParameterServerError, ProtocolError
 from paramserver.worker.publish.compression import KEY, decompress
 from paramserver.worker.publish.contents import NamedTensors, checked, written
 from paramserver.worker.publish.names import unwrapped

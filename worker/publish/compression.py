@@ -17,14 +17,14 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
+from paramserver import errors
 from paramserver.common.checksum import digest
+from paramserver.errors import InvalidArgument, ProtocolError
 from paramserver.model.spec import NonFinite
 from paramserver.numerics.types import FLOAT
-from paramserver.worker import errors
 from paramserver.worker.checkpoint.safetensors_format import BF16
 from paramserver.worker.checkpoint.tables import TABLES
 from paramserver.worker.device.arrays import widened
-from paramserver.worker.errors import InvalidArgument, ProtocolError
 from paramserver.worker.publish.contents import (
     FLOATS,
     VALUES8,

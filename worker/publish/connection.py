@@ -7,12 +7,12 @@ import contextlib
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from paramserver.errors import ParameterServerError
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.calls import Calls
 from paramserver.worker.concurrency.user_threads import run_in_thread
-from paramserver.worker.errors import ParameterServerError
 from paramserver.worker.pull.replicas import ReplicaChooser
 from paramserver.worker.push.initial_values import RunInThread
 from paramserver.worker.transport.network import Network

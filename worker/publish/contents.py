@@ -18,13 +18,14 @@ from typing import Any, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from paramserver import errors
 from paramserver.common.checksum import digest
 from paramserver.common.listing import listed
 from paramserver.common.names import NAME_CHARACTERS_MAX
+from paramserver.errors import InvalidArgument, ProtocolError
 from paramserver.model.spec import TENSORS_MAX, NonFinite
 from paramserver.numerics.codecs import Codec, Encoded, encode, finite
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.worker import errors
 from paramserver.worker.checkpoint.safetensors_format import (
     BF16,
     F8_E4M3,
@@ -39,7 +40,6 @@ from paramserver.worker.checkpoint.safetensors_format import (
 )
 from paramserver.worker.device.arrays import bits_from_gpus, bits_of, check_plain, widened
 from paramserver.worker.device.caller import copy_to_host, is_cupy
-from paramserver.worker.errors import InvalidArgument, ProtocolError
 from paramserver.worker.publish.deltas import WORD_BYTES, WORTH, DeltaBuilder
 
 Bytes: TypeAlias = npt.NDArray[np.uint8]

@@ -22,8 +22,8 @@ from typing import TypeAlias
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.errors import ProtocolError
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.worker.errors import ProtocolError
 
 Words: TypeAlias = npt.NDArray[np.uint16]
 

@@ -10,8 +10,8 @@ from typing import BinaryIO
 import numpy as np
 
 from paramserver.common.atomic_files import replacing
+from paramserver.errors import CheckpointError, InvalidArgument
 from paramserver.worker.checkpoint.files import NPZ, SAFETENSORS, check_path
-from paramserver.worker.errors import CheckpointError, InvalidArgument
 from paramserver.worker.publish.checkpoints import TORCH, reading
 from paramserver.worker.publish.compression import KEY, Compression, TensorReport, compress, decompress
 from paramserver.worker.publish.contents import NamedTensors

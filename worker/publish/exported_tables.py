@@ -12,12 +12,12 @@ from typing import Any
 
 import numpy as np
 
+from paramserver.errors import NonFinite
 from paramserver.numerics.tables.keys import hashed
 from paramserver.numerics.tables.pages import STEP, Page
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT
 from paramserver.worker.checkpoint.tables import KEYS, WEIGHTS, array_name
-from paramserver.worker.errors import NonFinite
 from paramserver.worker.publish.contents import Array, NamedTensors
 from paramserver.worker.publish.table_readers import TableCopy, TableReaders
 from paramserver.worker.tables.names import places

@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from paramserver.common.atomic_files import sync, write_atomically
+from paramserver.errors import CheckpointError, InvalidArgument
 from paramserver.worker.checkpoint.safetensors_format import build_header
-from paramserver.worker.errors import CheckpointError, InvalidArgument
 from paramserver.worker.publish.checkpoints import INDEX, TORCH
 from paramserver.worker.publish.contents import NamedTensors
 from paramserver.worker.publish.names import unwrapped

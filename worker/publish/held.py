@@ -15,8 +15,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from paramserver.common.checksum import digest
+from paramserver.errors import ProtocolError
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.worker.errors import ProtocolError
 from paramserver.worker.publish.contents import NamedTensors
 from paramserver.worker.publish.deltas import Delta
 

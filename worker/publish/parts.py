@@ -21,10 +21,10 @@ from dataclasses import replace
 import numpy as np
 
 from paramserver.common.checksum import digest
+from paramserver.errors import FailedPrecondition, InvalidArgument, NotFound, RankTaken
 from paramserver.model.spec import NonFinite
 from paramserver.model.versions import PARTS, part_name
 from paramserver.worker.cluster.catalogue import PublishedVersion
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, RankTaken
 from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.contents import Packed, packed
 from paramserver.worker.publish.publishing import Published, Publishing, Retention

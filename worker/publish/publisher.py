@@ -15,6 +15,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, cast
 
 from paramserver.common.names import NAME_CHARACTERS_MAX
+from paramserver.errors import Closed, InvalidArgument
 from paramserver.model.spec import NonFinite
 from paramserver.model.versions import PARTS, PARTS_MAX, SEPARATOR, may_be_published, whole_name
 from paramserver.worker.api.arguments import check_version
@@ -22,7 +23,6 @@ from paramserver.worker.checkpoint.load import LOAD_TIMEOUT_S
 from paramserver.worker.cluster.catalogue import PublishedVersion
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.device.caller import Caller
-from paramserver.worker.errors import Closed, InvalidArgument
 from paramserver.worker.publish.connection import connection_of
 from paramserver.worker.publish.contents import NamedTensors, checked, checked_dtype, packed
 from paramserver.worker.publish.parts import PartPublishing

@@ -18,6 +18,14 @@ from typing import TypeVar
 
 import numpy as np
 
+from paramserver.errors import (
+    FailedPrecondition,
+    InvalidArgument,
+    NotFound,
+    ParameterServerError,
+    RankTaken,
+    SpecMismatch,
+)
 from paramserver.model.spec import BLOCK_BYTES_MIN, ModelSpec
 from paramserver.model.versions import DELTA, NEXT, SEPARATOR, rests_on, whole_name
 from paramserver.numerics.types import Flat
@@ -26,14 +34,6 @@ from paramserver.worker.api.model.creation import ModelCreator
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.concurrency.tasks import all_of, with_background
-from paramserver.worker.errors import (
-    FailedPrecondition,
-    InvalidArgument,
-    NotFound,
-    ParameterServerError,
-    RankTaken,
-    SpecMismatch,
-)
 from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.contents import Packed
 from paramserver.worker.publish.deltas import WORTH, DeltaBuilder

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-from paramserver.worker.errors import InvalidArgument
+from paramserver.errors import InvalidArgument
 from paramserver.worker.group import WorkerGroup
 
 

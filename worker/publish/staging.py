@@ -15,13 +15,13 @@ from collections.abc import Iterable
 
 import numpy as np
 
+from paramserver.errors import FailedPrecondition, NotFound, ParameterServerError, SpecMismatch
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, ModelSpec, NonFinite, TensorSpec
 from paramserver.numerics.optimizers import Sgd
 from paramserver.numerics.types import BLOCK_BYTES_MAX, FLOAT, Flat
 from paramserver.worker.cluster.catalogue import LoadGrant
 from paramserver.worker.concurrency.tasks import with_background
-from paramserver.worker.errors import FailedPrecondition, NotFound, ParameterServerError, SpecMismatch
 from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.push.initial_values import Sender
 

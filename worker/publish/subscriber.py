@@ -21,12 +21,7 @@ from collections.abc import Callable, Coroutine, Generator, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
 
-from paramserver.model.spec import Mode
-from paramserver.worker.api.arguments import check_version
-from paramserver.worker.cluster.catalogue import Description, ModelChanged
-from paramserver.worker.cluster.fragments import models_behind
-from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import (
+from paramserver.errors import (
     Cancelled,
     DeadlineExceeded,
     FailedPrecondition,
@@ -35,6 +30,11 @@ from paramserver.worker.errors import (
     ParameterServerError,
     Unavailable,
 )
+from paramserver.model.spec import Mode
+from paramserver.worker.api.arguments import check_version
+from paramserver.worker.cluster.catalogue import Description, ModelChanged
+from paramserver.worker.cluster.fragments import models_behind
+from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.publish.connection import connection_of
 from paramserver.worker.publish.table_following import CACHE_ROWS, REFRESH_S, TableFollowing, start_edits, start_version
 from paramserver.worker.publish.table_readers import TableReader

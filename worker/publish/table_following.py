@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, cast
 
 import numpy as np
 
+from paramserver.errors import Closed, Gone, InvalidArgument
 from paramserver.numerics.tables.keys import HASH, Distinct, Hashes
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import Flat
 from paramserver.worker.checkpoint.blocks import Pages
 from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import Closed, Gone, InvalidArgument
 from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.table_readers import CachedTable, TableCopy, TableReader
 from paramserver.worker.pull.puller import PullTarget

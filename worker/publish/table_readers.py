@@ -11,11 +11,11 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.numerics.tables.keys import HASH, Distinct, Hashes, distinct, initial_rows, unhashed
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.tables.spec import MEMBER_BITS, TableSpec
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.tables.arrays import keys_of, like
 from paramserver.worker.tables.names import Place, full_name, places
 

@@ -14,6 +14,12 @@ from typing import TypeVar
 import numpy as np
 
 from paramserver.common.listing import listed
+from paramserver.errors import (
+    Gone,
+    InvalidArgument,
+    NotFound,
+    ProtocolError,
+)
 from paramserver.model.fragments import names_of
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, NonFinite
@@ -22,12 +28,6 @@ from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.cluster.catalogue import Description, PublishedVersion
 from paramserver.worker.cluster.fragments import fragments_of
 from paramserver.worker.concurrency.tasks import all_of, with_background
-from paramserver.worker.errors import (
-    Gone,
-    InvalidArgument,
-    NotFound,
-    ProtocolError,
-)
 from paramserver.worker.publish.connection import PublishingContext, hold
 from paramserver.worker.publish.contents import Fingerprint, NamedTensors, packed, written
 from paramserver.worker.publish.deltas import WORTH, Delta

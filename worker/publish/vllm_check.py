@@ -19,7 +19,7 @@ from vllm.model_executor.model_loader.reload.meta import SKIP_LOAD_TENSORS, SKIP
 from vllm.model_executor.model_loader.reload.sanitize import restore_layer_refs
 
 from paramserver.common.listing import listed
-from paramserver.worker.errors import InvalidArgument
+from paramserver.errors import InvalidArgument
 
 HINT = "vLLM's weights are unchanged; publish all tensors with the names and shapes of the model's checkpoint files"
 _aten = torch.ops.aten

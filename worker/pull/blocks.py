@@ -10,10 +10,10 @@ import numpy as np
 
 from paramserver.common.checksum import crc32c
 from paramserver.common.errors import Refusal
+from paramserver.errors import ProtocolError
 from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import Codec, Encoded, Values, decode, received
 from paramserver.wire.frames import BlockFrame
-from paramserver.worker.errors import ProtocolError
 from paramserver.worker.pull.destination import HeldBlocks
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Protocol
 
 from paramserver.common.checksum import crc32c
-from paramserver.worker.errors import ProtocolError
+from paramserver.errors import ProtocolError
 from paramserver.worker.pull.blocks import ChecksumMismatch
 from paramserver.worker.types.consistency import Consistency
 

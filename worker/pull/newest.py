@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection
 
+from paramserver.errors import Gone
 from paramserver.numerics.codecs import Values
 from paramserver.worker.concurrency.tasks import first_of
-from paramserver.worker.errors import Gone
 from paramserver.worker.pull.destination import HeldBlocks
 from paramserver.worker.pull.puller import PulledBlock, Puller, PullTarget
 from paramserver.worker.types.consistency import Consistency

@@ -10,9 +10,9 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from paramserver.common.listing import listed
+from paramserver.errors import InvalidArgument
 from paramserver.model.layout import Layout
 from paramserver.numerics.types import Flat
-from paramserver.worker.errors import InvalidArgument
 
 
 @dataclass(frozen=True, slots=True)

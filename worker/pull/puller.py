@@ -25,6 +25,7 @@ import numpy as np
 
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
+from paramserver.errors import ProtocolError
 from paramserver.model.layout import Layout
 from paramserver.model.spec import STEP_MAX
 from paramserver.net.lanes import VERSION as LANE
@@ -36,7 +37,6 @@ from paramserver.worker.cluster.catalogue import Description, ShardLocation
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.tasks import all_of
-from paramserver.worker.errors import ProtocolError
 from paramserver.worker.pull.blocks import ChecksumMismatch, copy_block
 from paramserver.worker.pull.checks import check_state
 from paramserver.worker.pull.destination import HeldBlocks

@@ -17,8 +17,8 @@ from enum import StrEnum
 from typing import Any
 
 from paramserver.common.listing import listed
+from paramserver.errors import InvalidArgument
 from paramserver.net.zones import zone_problems
-from paramserver.worker.errors import InvalidArgument
 
 SILENCE_FIRST_S = 0.25
 SILENCE_MOST_S = 2.0

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.device.caller import copy_to_host
 from paramserver.worker.device.outgoing import Outgoing, StagedGradient
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 
 class _OnGpu(NamedTuple):

@@ -20,13 +20,13 @@ from functools import cached_property, partial
 from typing import Any
 
 from paramserver.common.listing import listed
+from paramserver.errors import InvalidArgument, ParameterServerError, ProtocolError, StepPassed
 from paramserver.model import clocks
 from paramserver.model.spec import Mode
 from paramserver.numerics.norms import SKIPPED
 from paramserver.numerics.tables.keys import Hashes
 from paramserver.wire.frames import BUNDLE_BLOCKS_MAX, BUNDLE_BYTES_MAX, BlockFrame, BlockStatus, PushFrame, PushKind
 from paramserver.worker.cluster.rank_lease import RankLease
-from paramserver.worker.errors import InvalidArgument, ParameterServerError, ProtocolError, StepPassed
 from paramserver.worker.pull.puller import PulledBlock, PullTarget
 from paramserver.worker.pull.recent import Arrived, mark
 from paramserver.worker.push.control import StepControl

@@ -23,10 +23,10 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 
+from paramserver.errors import ParameterServerError
 from paramserver.wire.frames import BlockFrame, BlockStatus
 from paramserver.worker.concurrency.event_loop import LoopTask, LoopThread
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import ParameterServerError
 from paramserver.worker.push.flight import StepInFlight
 from paramserver.worker.push.group_step import GroupStep
 from paramserver.worker.push.stream import GroupPusher

@@ -22,6 +22,7 @@ from typing import Any, TypeVar
 
 from paramserver.common import stop_notes
 from paramserver.common.errors import Reason, Refusal
+from paramserver.errors import FailedPrecondition, Gone, OutcomeUnknown, ParameterServerError, TableFull
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode
 from paramserver.numerics.codecs import Codec, Values
@@ -40,7 +41,6 @@ from paramserver.worker.cluster.rate_changes import change_rate
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.environment import launched_session
-from paramserver.worker.errors import FailedPrecondition, Gone, OutcomeUnknown, ParameterServerError, TableFull
 from paramserver.worker.pull.destination import Target
 from paramserver.worker.pull.newest import NewestPuller
 from paramserver.worker.pull.puller import PulledBlock, Puller, PullTarget

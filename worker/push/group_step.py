@@ -22,12 +22,12 @@ import numpy.typing as npt
 
 from paramserver.common.checksum import crc32c
 from paramserver.common.listing import listed
+from paramserver.errors import ProtocolError, StepPassed
 from paramserver.model.grouped_update import absent_spans, ignores_zeros
 from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import Codec, Encoded, Values
 from paramserver.numerics.gradient_codecs import PushCodec, encode
 from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame, PushKind
-from paramserver.worker.errors import ProtocolError, StepPassed
 from paramserver.worker.pull.blocks import copy_block
 from paramserver.worker.pull.destination import HeldBlocks
 from paramserver.worker.push.control import NO_CHECKSUM, StepControl

@@ -20,6 +20,7 @@ import numpy as np
 
 from paramserver.common.errors import Reason, Refusal
 from paramserver.common.listing import listed
+from paramserver.errors import FailedPrecondition, InvalidArgument, NotFound, ParameterServerError
 from paramserver.model.companions import internal
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, ModelSpec
@@ -33,7 +34,6 @@ from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.tasks import all_of, with_background
 from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.device.arrays import on_host
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, ParameterServerError
 from paramserver.worker.pull.puller import Puller, PullTarget
 from paramserver.worker.push.group_step import GroupStep, ScalarRows
 from paramserver.worker.push.stream import GroupPusher

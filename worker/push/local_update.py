@@ -23,6 +23,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.common.checksum import block_digest, crc32c
+from paramserver.errors import Gone, InvalidArgument
 from paramserver.model import grouped_update
 from paramserver.model.layout import Layout
 from paramserver.model.plan import decode_plan
@@ -32,7 +33,6 @@ from paramserver.numerics.norms import SKIPPED
 from paramserver.numerics.optimizers.interface import Update
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.wire.frames import BlockFrame
-from paramserver.worker.errors import Gone, InvalidArgument
 from paramserver.worker.pull.blocks import ChecksumMismatch, put_block
 from paramserver.worker.pull.destination import HeldBlocks
 from paramserver.worker.pull.puller import Puller, PullTarget

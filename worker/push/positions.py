@@ -16,13 +16,13 @@ import contextlib
 import logging
 from typing import Any, TypeAlias
 
+from paramserver.errors import FailedPrecondition, ParameterServerError
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.wire.frames import BUNDLED_POSITION_BYTES_MAX
 from paramserver.wire.records import POSITION_BYTES_MAX, POSITION_KEY, STATE_BYTES_MAX, Record
 from paramserver.worker import plain_data
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.cluster.rank_values import RankValueCalls
-from paramserver.worker.errors import FailedPrecondition, ParameterServerError
 
 log = logging.getLogger("paramserver")
 

@@ -13,11 +13,11 @@ from typing import Any
 
 import numpy as np
 
+from paramserver.errors import InvalidArgument
 from paramserver.model.layout import Layout
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.wire.frames import PushKind
 from paramserver.worker.device.arrays import on_host
-from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.push.gradients import UNSENT, GradientPreparer, PreparedGradient
 
 INTEGER_MAX = 1 << 24

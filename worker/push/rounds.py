@@ -20,6 +20,12 @@ from functools import cached_property
 from typing import Any
 
 from paramserver.common.errors import Reason, Refusal
+from paramserver.errors import (
+    FailedPrecondition,
+    Gone,
+    ParameterServerError,
+    RankTaken,
+)
 from paramserver.model.spec import GRACE_MS_MAX
 from paramserver.numerics.codecs import Codec, Values
 from paramserver.numerics.gradient_codecs import payload_bytes
@@ -28,12 +34,6 @@ from paramserver.wire.protos import RankView
 from paramserver.worker.cluster.catalogue import RoundStatus
 from paramserver.worker.cluster.rank_lease import RankLease, claim_free
 from paramserver.worker.concurrency.tasks import all_of
-from paramserver.worker.errors import (
-    FailedPrecondition,
-    Gone,
-    ParameterServerError,
-    RankTaken,
-)
 from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.engine import Engine

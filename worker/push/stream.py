@@ -17,9 +17,9 @@ from dataclasses import replace
 from typing import Protocol
 
 from paramserver.common.errors import Reason, Refusal
+from paramserver.errors import ParameterServerError, ProtocolError
 from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushFrame, PushKind
 from paramserver.worker.cluster.routing import Route, Routes
-from paramserver.worker.errors import ParameterServerError, ProtocolError
 from paramserver.worker.pull.blocks import ChecksumMismatch
 from paramserver.worker.push.group_step import GroupStep
 from paramserver.worker.transport.network import Network, PushMethod, PushStream, StreamEnded

@@ -9,13 +9,13 @@ from typing import Any
 import numpy as np
 
 from paramserver.common.listing import listed
+from paramserver.errors import InvalidArgument
 from paramserver.numerics.tables.keys import Keys
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.worker.device.arrays import array_of
 from paramserver.worker.device.caller import is_cupy, on_gpu
 from paramserver.worker.device.guard import guarded
-from paramserver.worker.errors import InvalidArgument
 
 _INT64 = np.dtype(np.int64)
 _KEYS_HINT = "convert identifiers to 64-bit integers first, for example with a hash function"

@@ -14,8 +14,10 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
+from paramserver import errors
 from paramserver.common.checksum import crc32c
 from paramserver.common.listing import listed
+from paramserver.errors import InvalidArgument
 from paramserver.model.gradient_limits import first_invalid_row, row_limit, too_large
 from paramserver.model.plan import FOLLOWS
 from paramserver.model.spec import ModelSpec, NonFinite, rate_problems
@@ -24,10 +26,8 @@ from paramserver.numerics.tables.batches import RowGradients, summed
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import Flat, float32
 from paramserver.wire.table_frames import STEP_BYTES_MAX, Batches, cut, pack
-from paramserver.worker import errors
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.device.caller import on_host_if_cupy
-from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.tables.arrays import check_names, pair_of
 from paramserver.worker.tables.recent_keys import distinct_again
 

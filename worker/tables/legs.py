@@ -7,12 +7,12 @@ from typing import NamedTuple
 
 import numpy as np
 
+from paramserver.errors import ProtocolError
 from paramserver.numerics.tables.keys import Hashes
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.wire import prepared
 from paramserver.wire.prepared import EXACT, LINEARIZABLE, QUORUM, RESPONSE_HEAD, PartRead
 from paramserver.wire.quorum_read import NO_REPORT, confirms
-from paramserver.worker.errors import ProtocolError
 from paramserver.worker.pull.checks import check_crc, check_state
 from paramserver.worker.pull.floors import Floors
 from paramserver.worker.pull.puller import PullTarget

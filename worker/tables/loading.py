@@ -13,6 +13,7 @@ from typing import Any, TypeAlias
 import numpy as np
 
 from paramserver.common.errors import Reason, Refusal
+from paramserver.errors import InvalidArgument
 from paramserver.model import clocks
 from paramserver.numerics.tables.keys import distinct
 from paramserver.numerics.tables.optimizers import pretrained
@@ -24,7 +25,6 @@ from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.leader_calls import LeaderCalls
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.tasks import all_of
-from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.tables.arrays import check_names, pair_of
 from paramserver.worker.transport.network import Method, Network
 from paramserver.worker.transport.refusals import LeaseGone, to_error

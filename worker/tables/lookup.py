@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, cast
 import numpy as np
 
 from paramserver.common.errors import Reason, Refusal
+from paramserver.errors import Gone, ProtocolError
 from paramserver.net.lanes import VERSION as LANE
 from paramserver.numerics.tables.keys import Hashes, cut, is_ascending
 from paramserver.numerics.types import FLOAT, Flat
@@ -26,7 +27,6 @@ from paramserver.wire.prepared import PartRead
 from paramserver.wire.table_frames import LOOKUP_BYTES_MAX, LOOKUP_KEYS_MAX, pack_keys
 from paramserver.worker.cluster.catalogue import ShardLocation
 from paramserver.worker.concurrency.tasks import all_of
-from paramserver.worker.errors import Gone, ProtocolError
 from paramserver.worker.pull.checks import check_crc, check_state
 from paramserver.worker.pull.puller import ATTEMPT_TIMEOUT_S, Puller, PullTarget, _Order, _Silent
 from paramserver.worker.tables.names import Place, places

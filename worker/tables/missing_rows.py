@@ -12,11 +12,11 @@ from typing import Any
 
 import numpy as np
 
+from paramserver.errors import FailedPrecondition
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.tables.keys import HASH, Hashes, hashed, initial_rows, unhashed
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.tables.arrays import pair_of
 from paramserver.worker.tables.loading import InitialRows

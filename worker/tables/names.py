@@ -12,9 +12,9 @@ import numpy as np
 from paramserver.common.checksum import crc32c
 from paramserver.common.listing import listed
 from paramserver.common.names import full_name as full_name
+from paramserver.errors import InvalidArgument
 from paramserver.numerics.tables.keys import Keys
 from paramserver.numerics.tables.spec import MEMBER_BITS, Member, TableSpec
-from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.tables.arrays import keys_of
 
 GUESSES_MAX = 200_000

@@ -17,6 +17,7 @@ from typing import Any, cast
 from paramserver.common.checksum import crc32c
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
+from paramserver.errors import Gone, ProtocolError
 from paramserver.net.lanes import VERSION as LANE
 from paramserver.numerics.tables.batches import RowGradients
 from paramserver.numerics.tables.pages import Page
@@ -24,7 +25,6 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame
 from paramserver.wire.table_frames import pack_keys
 from paramserver.worker.cluster.catalogue import ShardLocation
-from paramserver.worker.errors import Gone, ProtocolError
 from paramserver.worker.pull.blocks import ChecksumMismatch
 from paramserver.worker.pull.puller import ATTEMPT_TIMEOUT_S, Puller, PullTarget, _Order, _Silent
 

@@ -25,12 +25,12 @@ from functools import cached_property, partial
 from time import monotonic
 from typing import NamedTuple, cast
 
+from paramserver.errors import ProtocolError
 from paramserver.numerics.tables.keys import Hashes
 from paramserver.numerics.types import Flat
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.prepared import KEYS_MAX, ROWS_BYTES_MAX
 from paramserver.worker.concurrency.event_loop import LoopThread
-from paramserver.worker.errors import ProtocolError
 from paramserver.worker.pull.blocks import ChecksumMismatch
 from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.pull.replicas import PullPolicy

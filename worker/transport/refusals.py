@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from paramserver import errors
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.worker import errors
 
 
 class LeaseGone(errors.FailedPrecondition):
@@ -42,7 +42,7 @@ def transient(refusal: Refusal) -> bool:
 
 
 def to_error(refusal: Refusal) -> errors.ParameterServerError:
-    """Return the exception from `paramserver.worker.errors` that corresponds to the refusal."""
+    """Return the exception from `paramserver.errors` that corresponds to the refusal."""
     error = _exception(refusal)
     error.reason, error.field = refusal.reason.name, refusal.field
     error.condition, error.feature = str(error.condition or refusal.condition), refusal.feature

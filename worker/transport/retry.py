@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from paramserver.common.errors import CLOSED_CAUSE
-from paramserver.worker.errors import DeadlineExceeded, InvalidArgument
+from paramserver.errors import DeadlineExceeded, InvalidArgument
 
 log = logging.getLogger("paramserver")
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from paramserver.worker.errors import InvalidArgument
+from paramserver.errors import InvalidArgument
 
 BOUNDED_MS_MAX = 86_400_000
 """One day. A caller that accepts any committed state should pass `min_version=0` instead of a longer limit."""

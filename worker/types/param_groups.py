@@ -8,11 +8,11 @@ from numbers import Real
 from typing import Any, TypeAlias
 
 from paramserver.common.listing import listed
+from paramserver.errors import InvalidArgument
 from paramserver.model.plan import StepPlan
 from paramserver.model.spec import Mode, ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.device.caller import on_host_if_cupy
-from paramserver.worker.errors import InvalidArgument
 
 ParamGroups: TypeAlias = Sequence[Mapping[str, Any] | OptimizerSpec]
 """One entry per parameter group. All entries must have the same form.

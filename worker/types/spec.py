@@ -16,6 +16,7 @@ from typing import Any, TypeAlias
 from paramserver.common.errors import Problem, shown
 from paramserver.common.listing import listed
 from paramserver.common.names import name_problems
+from paramserver.errors import InvalidArgument
 from paramserver.model.spec import (
     BLOCK_BYTES_DEFAULT,
     BLOCK_BYTES_MIN,
@@ -35,7 +36,6 @@ from paramserver.model.spec import Mode as Kind
 from paramserver.numerics.optimizers import EXPECTED, OptimizerSpec
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import BLOCK_BYTES_MAX, RANKS_MAX, Codec, GradientCodec
-from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.types.param_groups import ParamGroups, grouped
 
 Shapes: TypeAlias = "Mapping[str, Sequence[int] | Any] | Sequence[TensorSpec]"

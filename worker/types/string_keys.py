@@ -8,7 +8,7 @@ import numpy as np
 import numpy.typing as npt
 from xxhash import xxh64_intdigest
 
-from paramserver.worker.errors import InvalidArgument
+from paramserver.errors import InvalidArgument
 
 
 def hash_keys(strings: Any) -> npt.NDArray[np.int64]:

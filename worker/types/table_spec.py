@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Literal
 
 from paramserver.common.listing import listed
+from paramserver.errors import InvalidArgument
 from paramserver.numerics.tables.optimizers import RowOptimizer
 from paramserver.numerics.tables.spec import TableSpec, described
-from paramserver.worker.errors import InvalidArgument
 
 
 def table(

@@ -107,7 +107,7 @@ def _rescue(values: flags.Values) -> int:
     from paramserver.admin import backup_folder
     from paramserver.admin.rescue import Rescue
     from paramserver.cli.offline.folder import DataFolder
-    from paramserver.worker.errors import CheckpointError
+    from paramserver.errors import CheckpointError
 
     report, target = ProgressLines(sys.stderr if values["json"] else sys.stdout), Path(values["DIR"])
     paths = list(dict.fromkeys(map(str, values["data_dir"])))

@@ -44,7 +44,7 @@ def _interrupt(number: int, _: object) -> NoReturn:
 
 def _lock(values: flags.Values) -> int:
     from paramserver.cli.cluster import lock_command
-    from paramserver.worker.errors import DeadlineExceeded, LockLost
+    from paramserver.errors import DeadlineExceeded, LockLost
 
     for number in (signal.SIGTERM, signal.SIGHUP):  # on these signals, leave the lock's queue, as after Ctrl-C
         if signal.getsignal(number) is not signal.SIG_IGN:

@@ -23,11 +23,11 @@ from paramserver.cli.show import Facts, Screen, screen
 from paramserver.cli.text import escape, listing
 
 if TYPE_CHECKING:
+    from paramserver.errors import ParameterServerError
     from paramserver.worker.bundled.training.config import TrainConfig
     from paramserver.worker.bundled.training.evaluate import Evaluation
     from paramserver.worker.bundled.training.events import Event
     from paramserver.worker.bundled.training.train import TrainResult
-    from paramserver.worker.errors import ParameterServerError
 
 
 DESCRIPTION = """\
@@ -151,9 +151,9 @@ def run(values: flags.Values, problems: list[str]) -> int:
     config = config_of(values, problems)
     flags.raise_problems(problems, "worker")
 
+    from paramserver.errors import ParameterServerError
     from paramserver.logs import log_to_stderr
     from paramserver.worker.bundled.training.train import train
-    from paramserver.worker.errors import ParameterServerError
 
     log_to_stderr()
     record = Recorder(_path(values["record"]))
@@ -299,7 +299,7 @@ def command_error(error: ParameterServerError) -> CommandError:
 
     Usage errors and unreachable servers get different exit codes.
     """
-    from paramserver.worker import errors
+    from paramserver import errors
 
     if isinstance(error, errors.Unavailable | errors.DeadlineExceeded):
         hint = error.hint or "run paramserver status to check the servers"

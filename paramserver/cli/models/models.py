@@ -73,8 +73,8 @@ def say_if_missing(client: Client, name: str) -> None:
     Commands that wait for weights call this first. Such a wait can last forever, for example if the name is mistyped or
     the servers rejected the first version. Without the notice, the user would see no output.
     """
+    from paramserver.errors import DeadlineExceeded, NotFound, Unavailable
     from paramserver.model.spec import Mode
-    from paramserver.worker.errors import DeadlineExceeded, NotFound, Unavailable
     from paramserver.worker.types.spec import check_name
 
     check_name("name", name)
@@ -100,7 +100,7 @@ def _runs(client: Client, models: list[ModelSummary]) -> dict[str, list[str]]:
 
     For example, the run "lm" may consist of the models "lm.0" and "lm.1".
     """
-    from paramserver.worker.errors import NotFound
+    from paramserver.errors import NotFound
 
     names, split = {one.name for one in models}, {}
     for run in sorted(name.removesuffix(".0") for name in names if name.endswith(".0")):
@@ -165,9 +165,9 @@ def _show(values: flags.Values) -> int:
 
 def _pushes(client: Client, model: Description) -> int | None:
     """Return the pushes of all ranks, or None if the model is not asynchronous or a data group does not respond."""
+    from paramserver.errors import ParameterServerError
     from paramserver.worker.api.model.model import components
     from paramserver.worker.api.model.totals import start_pushes
-    from paramserver.worker.errors import ParameterServerError
 
     if not (model.open and model.spec.mode.asynchronous):
         return None
@@ -180,8 +180,8 @@ def _pushes(client: Client, model: Description) -> int | None:
 
 
 def _stream(client: Client, model: Description) -> dict[str, Any] | None:
+    from paramserver.errors import ParameterServerError
     from paramserver.model.spec import Mode
-    from paramserver.worker.errors import ParameterServerError
 
     if not model.open or model.spec.mode not in (Mode.FIXED, Mode.SSP, Mode.ASP):
         return None

@@ -75,8 +75,8 @@ def selected(text: str, *others: int | str | None) -> tuple[str, str | None]:
 
 def is_run(values: flags.Values, client: Client | None, text: str) -> bool:
     """Return whether `text` names a run or its version, on the servers or in the storage."""
+    from paramserver.errors import NotFound
     from paramserver.model.spec import Mode
-    from paramserver.worker.errors import NotFound
     from paramserver.worker.publish.runs import manifest
     from paramserver.worker.publish.runs.lists import locate
 
@@ -158,8 +158,8 @@ def overview(stored: Sequence[dict[str, Any]], width: int | None) -> list[str]:
 def summaries(servers: Sequence[str], names: Sequence[str], timeout_s: float) -> list[dict[str, Any]]:
     """Describe the runs among the published models `names`, as far as the servers respond and permit."""
     import paramserver
+    from paramserver import errors
     from paramserver.net.access import Access
-    from paramserver.worker import errors
     from paramserver.worker.api.client.client import set_access
     from paramserver.worker.publish.runs import manifest
 

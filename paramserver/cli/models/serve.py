@@ -223,8 +223,8 @@ def _maker(values: flags.Values) -> Maker:
             if error.__cause__ is not None:
                 logging.getLogger(__name__).error("importing %s", values["module"], exc_info=error.__cause__)
             raise CommandError(escape(error, SENTENCE_MAX), "nothing was started", code=codes.USAGE) from None
+    from paramserver.errors import InvalidArgument
     from paramserver.serving.bundled import Bundled
-    from paramserver.worker.errors import InvalidArgument
 
     try:
         return Bundled(values["data"], values["classes"])

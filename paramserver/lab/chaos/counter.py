@@ -17,12 +17,12 @@ from typing import TypeVar
 import numpy as np
 
 import paramserver
+from paramserver.errors import DeadlineExceeded, Unavailable
 from paramserver.lab.chaos import counted_rows, counting
 from paramserver.lab.chaos.lines import Lines
 from paramserver.model.spec import Reduction
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import DeadlineExceeded, Unavailable
 from paramserver.worker.types.tensors import Tensors
 
 T = TypeVar("T")

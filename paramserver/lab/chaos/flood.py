@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 import paramserver
-from paramserver.worker.errors import ParameterServerError
+from paramserver.errors import ParameterServerError
 
 T = TypeVar("T")
 CONNECT_S = 20.0

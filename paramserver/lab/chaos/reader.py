@@ -20,6 +20,7 @@ from pathlib import Path
 
 import paramserver
 from paramserver.common.checksum import digest
+from paramserver.errors import NotFound, ParameterServerError, Unavailable
 from paramserver.lab import raw
 from paramserver.lab.chaos import counted_rows, counting
 from paramserver.lab.chaos.counting import Array
@@ -27,7 +28,6 @@ from paramserver.lab.chaos.lines import Lines, LineTail
 from paramserver.processes.patience import Patience
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.api.model.tables import TableRows
-from paramserver.worker.errors import NotFound, ParameterServerError, Unavailable
 
 CONNECT_S = 60.0
 CALL_S = 1.0

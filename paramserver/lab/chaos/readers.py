@@ -19,11 +19,11 @@ from typing import Any, NamedTuple
 import numpy as np
 
 import paramserver
+from paramserver.errors import ParameterServerError
 from paramserver.lab.chaos import asynchronous, counting
 from paramserver.lab.chaos.lines import Lines, LineTail
 from paramserver.lab.chaos.observed import ASYNCHRONOUS, PULLS
 from paramserver.lab.chaos.reader import CONNECT_S, existing
-from paramserver.worker.errors import ParameterServerError
 
 CONSISTENCIES: Mapping[str, Mapping[str, Any]] = {
     "default": {},

@@ -16,6 +16,7 @@ from paramserver.consensus.simulation.loop import VirtualLoop
 from paramserver.consensus.simulation.node import CLUSTER
 from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.schedule import MS, stream
+from paramserver.errors import FailedPrecondition, NotFound
 from paramserver.lab.simulation.calls import Caller, SimulatedNetwork, address_of
 from paramserver.lab.simulation.interface import System
 from paramserver.lab.simulation.loop import threadless_loop
@@ -31,7 +32,6 @@ from paramserver.worker.cluster.discovery import Discovery
 from paramserver.worker.cluster.network import ClusterNetwork
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.cluster.session import Session
-from paramserver.worker.errors import FailedPrecondition, NotFound
 from paramserver.worker.transport.network import Network
 
 PAUSE_MS = (20, 600)

@@ -22,6 +22,7 @@ from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.schedule import stream
+from paramserver.errors import FailedPrecondition
 from paramserver.lab.simulation.course import Course
 from paramserver.lab.simulation.elastic import draw_absences
 from paramserver.lab.simulation.reference import Training
@@ -38,7 +39,6 @@ from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster as KnownCluster
 from paramserver.worker.cluster.discovery import WatchStreams
 from paramserver.worker.cluster.routing import Routes
-from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.push.asynchronous import AsyncEngine
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.transport.network import Network

@@ -24,6 +24,7 @@ from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.schedule import MS
+from paramserver.errors import DeadlineExceeded, FailedPrecondition
 from paramserver.lab.simulation.process import SimulatedProcess
 from paramserver.lab.simulation.system import SystemLoad, run_load
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
@@ -32,7 +33,6 @@ from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.sessions import CommandResult
 from paramserver.wire.locks import PARTY_BYTES
 from paramserver.worker.cluster.locks import Claim, Party
-from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition
 from paramserver.worker.publish.connection import PublishingContext
 
 NAMES = ("a", "a", "a", "b")

@@ -14,6 +14,7 @@ import numpy as np
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.schedule import MS
+from paramserver.errors import ResourceExhausted
 from paramserver.lab.simulation.course import Course
 from paramserver.lab.simulation.worker import REST_S, SimulatedWorker, without_threads
 from paramserver.wire.frames import PushKind
@@ -21,7 +22,6 @@ from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.cluster.discovery import Cluster as KnownCluster
 from paramserver.worker.cluster.discovery import WatchStreams
 from paramserver.worker.cluster.routing import Routes
-from paramserver.worker.errors import ResourceExhausted
 from paramserver.worker.push.initial_values import Initializer
 from paramserver.worker.push.rounds import MemberEngine
 from paramserver.worker.transport.network import Network

@@ -15,6 +15,7 @@ from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.loop import VirtualLoop, virtual_loop
 from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.schedule import MS, stream
+from paramserver.errors import FailedPrecondition
 from paramserver.lab.simulation.calls import Caller, SimulatedNetwork, address_of
 from paramserver.lab.simulation.interface import System
 from paramserver.lab.simulation.node import founders
@@ -26,7 +27,6 @@ from paramserver.worker.cluster.discovery import NodeAddress
 from paramserver.worker.cluster.network import ClusterNetwork
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.cluster.session import Session
-from paramserver.worker.errors import FailedPrecondition
 
 PAUSE_MS = (50, 800)
 PATIENCE_S = 2.0

@@ -22,6 +22,7 @@ import numpy as np
 from paramserver.common.conditions import Condition
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import MS, stream
+from paramserver.errors import Gone, ParameterServerError
 from paramserver.lab.simulation.course import Course
 from paramserver.lab.simulation.interface import System
 from paramserver.lab.simulation.recipe_reference import Attempt, Recipe
@@ -33,7 +34,6 @@ from paramserver.numerics.codecs import floats
 from paramserver.server.shard.machine.rank_values import GATHER_STEPS_KEPT
 from paramserver.wire.frames import BlockFrame, PushKind
 from paramserver.wire.records import Record
-from paramserver.worker.errors import Gone, ParameterServerError
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.local_update import LocalStep

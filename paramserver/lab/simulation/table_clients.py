@@ -13,6 +13,7 @@ from typing import Any, Protocol, cast
 
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import stream
+from paramserver.errors import FailedPrecondition, Gone, TableFull
 from paramserver.lab.simulation.changer import SimulatedChanger
 from paramserver.lab.simulation.course import Course
 from paramserver.lab.simulation.interface import System
@@ -29,7 +30,6 @@ from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster, WatchStreams
 from paramserver.worker.cluster.routing import Routes
-from paramserver.worker.errors import FailedPrecondition, Gone, TableFull
 from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.engine import Engine

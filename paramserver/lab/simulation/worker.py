@@ -20,6 +20,7 @@ from paramserver.consensus.simulation.loop import VirtualLoop, virtual_loop
 from paramserver.consensus.simulation.node import CLUSTER
 from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.schedule import MS, stream
+from paramserver.errors import FailedPrecondition, NotFound
 from paramserver.lab.simulation.calls import Caller, SimulatedNetwork, address_of
 from paramserver.lab.simulation.course import Course
 from paramserver.lab.simulation.interface import System
@@ -32,7 +33,6 @@ from paramserver.worker.cluster.discovery import Discovery, WatchStreams
 from paramserver.worker.cluster.network import ClusterNetwork
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.cluster.session import Session
-from paramserver.worker.errors import FailedPrecondition, NotFound
 from paramserver.worker.pull.replicas import ReplicaChooser
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.initial_values import Initializer

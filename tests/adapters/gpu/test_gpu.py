@@ -12,10 +12,10 @@ import numpy as np
 import pytest
 
 from benchmarks.gpu import checks
+from paramserver import errors
 from paramserver.numerics.codecs import Codec
 from paramserver.numerics.optimizers import Sgd, sgd
 from paramserver.worker import device as devices
-from paramserver.worker import errors
 from paramserver.worker.api.client.client import connect
 from paramserver.worker.api.link import Link
 from paramserver.worker.bundled.training import train as loop
@@ -126,7 +126,7 @@ import cupy, numpy as np
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import BLOCKS, SHAPES, client_of, gradients, model_of
 from paramserver.worker import device as devices
-from paramserver.worker import errors
+from paramserver import errors
 from paramserver.worker.api.link import Link
 
 device, cluster = devices.get("cupy"), FakeCluster()

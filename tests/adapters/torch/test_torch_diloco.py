@@ -14,9 +14,9 @@ import pytest
 import torch
 
 import paramserver
+from paramserver.errors import InvalidArgument
 from paramserver.lab.cluster import Cluster
 from paramserver.torch import DiLoCo
-from paramserver.worker.errors import InvalidArgument
 from tests.adapters.forked.python import python
 from tests.adapters.new_process import new_process
 from tests.adapters.torch.kit import loss_of, net_of, values

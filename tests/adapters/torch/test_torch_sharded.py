@@ -17,7 +17,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
 
 import paramserver
-from paramserver.worker.errors import InvalidArgument
+from paramserver.errors import InvalidArgument
 from paramserver.worker.publish.contents import NamedTensors, packed
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of

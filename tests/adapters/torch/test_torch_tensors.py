@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import paramserver
-from paramserver.worker.errors import InvalidArgument
+from paramserver.errors import InvalidArgument
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster
 from tests.unit.worker.helpers import client_of
 

@@ -20,8 +20,8 @@ from paramserver.cli.entry import run
 from paramserver.cli.jobs.launcher import gpus
 from paramserver.cli.jobs.launcher.plan import JobPlan
 from paramserver.cli.jobs.launcher.workers import LINE_BYTES_MAX, LineForwarder
+from paramserver.errors import InvalidArgument
 from paramserver.worker.environment import from_environment, rank_from_environment
-from paramserver.worker.errors import InvalidArgument
 
 ROOT = Path(__file__).parents[3]
 SERVERS = "127.0.0.1:7001,127.0.0.1:7002"

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from paramserver import errors
 from paramserver.cli import codes, flags
 from paramserver.cli.codes import CommandError, UsageProblems
 from paramserver.cli.entry import Command, run_command
@@ -18,7 +19,6 @@ from paramserver.cli.show import Facts, LiveScreen, PlainScreen, box, screen
 from paramserver.lab import records
 from paramserver.lab.demos.steps import DemoOptions
 from paramserver.numerics.codecs import Codec
-from paramserver.worker import errors
 from paramserver.worker.bundled.data.idx import BAD_ROWS
 from paramserver.worker.bundled.training import events
 from paramserver.worker.bundled.training.config import PRECISIONS, TrainConfig, parse_optimizer

@@ -10,8 +10,8 @@ import pytest
 
 from paramserver.common.errors import Problem, Refusal, refuse_problems
 from paramserver.common.listing import LISTED_MAX, listed
+from paramserver.errors import InvalidArgument
 from paramserver.numerics.optimizers import sgd
-from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.types.spec import Spec
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import client_of

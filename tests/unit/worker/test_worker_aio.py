@@ -13,8 +13,7 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver import aio
-from paramserver.worker import errors
+from paramserver import aio, errors
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster, FakeNetwork
 from tests.unit.worker.helpers import BLOCK_BYTES, BLOCKS, SHAPES, applied_once, gradients, initial, until
 

@@ -13,9 +13,9 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver import errors
 from paramserver.common.errors import Reason, Refusal
 from paramserver.numerics.codecs import Codec, Encoded, encode, floats
-from paramserver.worker import errors
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.device import dlpack
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster

@@ -12,9 +12,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver import errors
 from paramserver.numerics.optimizers import sgd
 from paramserver.wire.frames import BlockFrame, BlockStatus
-from paramserver.worker import errors
 from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.concurrency import futures

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver.errors import CheckpointError, InvalidArgument
 from paramserver.model.layout import Layout
 from paramserver.model.spec import ModelSpec, NonFinite, Reduction, TensorSpec
 from paramserver.numerics.optimizers import OPTIMIZERS, OptimizerSpec, adam
@@ -21,7 +22,6 @@ from paramserver.worker.checkpoint import files
 from paramserver.worker.checkpoint.contents import Checkpoint, overflow_warning, packed, unpacked
 from paramserver.worker.checkpoint.files import check_path, read, write
 from paramserver.worker.checkpoint.save import needed_rates
-from paramserver.worker.errors import CheckpointError, InvalidArgument
 
 SUFFIXES = [".safetensors", ".npz"]
 

@@ -13,8 +13,8 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver import errors
 from paramserver.common.errors import Reason, Refusal
-from paramserver.worker import errors
 from paramserver.worker.api.client import client as client_module
 from paramserver.worker.api.client.client import connect, parse_servers
 from paramserver.worker.transport.network import Method

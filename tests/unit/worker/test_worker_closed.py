@@ -5,11 +5,11 @@ import asyncio
 import pytest
 
 from paramserver.common.errors import CLOSED_CAUSE, Reason, Refusal
+from paramserver.errors import DeadlineExceeded, FailedPrecondition
 from paramserver.worker.cluster import closed
 from paramserver.worker.cluster.closed import ClosedReports
 from paramserver.worker.cluster.recovery import RecoveryWatch
 from paramserver.worker.concurrency.within import within
-from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition
 from paramserver.worker.transport.network import Method
 from paramserver.worker.transport.retry import Budget, DefaultLimit, DefaultTimeout
 from tests.unit import skipping

@@ -10,13 +10,13 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver import errors
 from paramserver.model.layout import Layout
 from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics import codecs
 from paramserver.numerics.codecs import Codec, Encoded, encode
 from paramserver.numerics.optimizers import sgd
 from paramserver.wire.frames import BlockFrame, BlockStatus, PushKind
-from paramserver.worker import errors
 from paramserver.worker.checkpoint.file_flat import FileFlat
 from paramserver.worker.push import group_step
 from paramserver.worker.push.group_step import GroupStep

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 import paramserver
+from paramserver import errors
 from paramserver.common.errors import Reason, Refusal
-from paramserver.worker import errors
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import BLOCKS, client_of, gradients, model_of
 

@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver import errors
 from paramserver.model.layout import Layout
 from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics.codecs import floats
@@ -15,7 +16,6 @@ from paramserver.numerics.gradient_codecs import encode, payload_bytes, received
 from paramserver.numerics.optimizers import sgd
 from paramserver.numerics.types import GradientCodec
 from paramserver.wire.frames import BlockFrame, BlockStatus, PushKind
-from paramserver.worker import errors
 from paramserver.worker.push.error_feedback import ErrorFeedback
 from paramserver.worker.push.group_step import GroupStep
 from tests.unit.worker.fake import FakeCluster

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 import paramserver
+from paramserver import errors
 from paramserver.processes.ports import ReservedPorts
-from paramserver.worker import errors
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.handover import Handover
 from paramserver.worker.api.model.model import Model

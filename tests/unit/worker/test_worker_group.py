@@ -5,7 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from paramserver.worker import errors, group
+from paramserver import errors
+from paramserver.worker import group
 
 
 class Threads(group.WorkerGroup):

@@ -17,11 +17,11 @@ import pytest
 from grpc._cython import cygrpc
 
 import paramserver
+from paramserver import errors
 from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.net.channels import open_async_channel
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import Hello, decode_push, encode_block
-from paramserver.worker import errors
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.event_loop import LoopThread, outcome
 from paramserver.worker.push.stream import GroupPusher

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from paramserver.errors import FailedPrecondition
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.cluster.locks import Claim
-from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.transport.network import Method
 
 

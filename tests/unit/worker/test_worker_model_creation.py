@@ -10,8 +10,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver import errors
 from paramserver.numerics.optimizers import sgd
-from paramserver.worker import errors
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.push import initial_values

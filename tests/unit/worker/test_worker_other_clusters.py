@@ -11,11 +11,11 @@ from typing import Any
 
 import pytest
 
+from paramserver import errors
 from paramserver.common.errors import Reason, Refusal
 from paramserver.net.identity import ClusterIdentity, check, named_in
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame
-from paramserver.worker import errors
 from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.cluster import network
 from paramserver.worker.transport.network import Method, PushMethod

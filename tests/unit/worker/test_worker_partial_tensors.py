@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver import errors
 from paramserver.model.layout import Layout
 from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import sgd
-from paramserver.worker import errors
 from paramserver.worker.pull.parts import Parts
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster
 from tests.unit.worker.helpers import BLOCK_BYTES, BLOCKS, SHAPES, client_of, gradients, initial, model_of

@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver import errors
 from paramserver.common.errors import Refusal
 from paramserver.numerics.optimizers import sgd
-from paramserver.worker import errors
 from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.transport.network import Method
 from paramserver.worker.transport.refusals import to_error, transient

@@ -12,11 +12,11 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver import errors
 from paramserver.common.errors import Reason, Refusal
 from paramserver.numerics.optimizers import sgd
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, BlockStatus
-from paramserver.worker import errors
 from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.pull import puller, replicas

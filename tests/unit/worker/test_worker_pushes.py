@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
-from paramserver.worker import errors
+from paramserver import errors
 from paramserver.worker.push.stream import GroupPusher
 from paramserver.worker.types.tensors import Pushed
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from paramserver.errors import RankTaken
 from paramserver.worker.api.model import rank_holders
-from paramserver.worker.errors import RankTaken
 
 
 def claim(*, kept_here):

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.worker import errors
+from paramserver import errors
 
 ZEROS = {"w": np.zeros(2000, np.float32)}
 SPEC = paramserver.Spec(ZEROS, paramserver.sgd(1.0), mode=paramserver.rounds(), block_bytes=4096)

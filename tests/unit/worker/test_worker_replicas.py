@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.worker.errors import InvalidArgument
+from paramserver.errors import InvalidArgument
 from paramserver.worker.pull.replicas import (
     REST_FIRST_S,
     REST_MOST_S,

@@ -8,9 +8,9 @@ from types import SimpleNamespace
 import pytest
 
 from paramserver.common.errors import Refusal
+from paramserver.errors import DeadlineExceeded, InvalidArgument
 from paramserver.worker.cluster.leader_calls import LeaderCalls
 from paramserver.worker.cluster.routing import Route, Routes
-from paramserver.worker.errors import DeadlineExceeded, InvalidArgument
 from paramserver.worker.transport.network import Method
 from paramserver.worker.transport.retry import Backoff, BackoffOptions, Budget, RetryBudget
 from tests.unit import skipping

@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver.errors import CheckpointError, ProtocolError
 from paramserver.worker.checkpoint.file_arrays import open_safetensors
 from paramserver.worker.checkpoint.safetensors_format import build_header
-from paramserver.worker.errors import CheckpointError, ProtocolError
 from paramserver.worker.publish.contents import NamedTensors
 
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.errors import SessionFileError
 from paramserver.net.identity import ClusterIdentity
 from paramserver.worker.cluster.session import SessionFile, default_path, new, remembered_in
-from paramserver.worker.errors import SessionFileError
 
 CLUSTER = "ab" * 16
 

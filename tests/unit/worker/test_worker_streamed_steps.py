@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import paramserver
-from paramserver.worker import errors
+from paramserver import errors
 from paramserver.worker.api import aio
 from paramserver.worker.api.model.model import Model
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster, FakeNetwork

@@ -7,8 +7,8 @@ import threading
 import numpy as np
 import pytest
 
+from paramserver import errors
 from paramserver.common.errors import Reason, Refusal
-from paramserver.worker import errors
 from paramserver.worker.transport.network import Method
 from tests.unit.skipping import Clock
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster, unavailable

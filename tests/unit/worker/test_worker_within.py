@@ -5,8 +5,8 @@ import time
 
 import pytest
 
+from paramserver.errors import DeadlineExceeded
 from paramserver.worker.concurrency.within import within
-from paramserver.worker.errors import DeadlineExceeded
 from paramserver.worker.transport.retry import Budget
 
 

@@ -26,16 +26,16 @@ from flwr.common import log
 from flwr.serverapp import Grid
 from flwr.serverapp.strategy import Result, Strategy
 
+from paramserver import errors
 from paramserver.common.checksum import digest
+from paramserver.errors import FailedPrecondition, InvalidArgument, NotFound, RankTaken
 from paramserver.model.spec import NonFinite
 from paramserver.model.versions import FLOWER_STATE as STATE
 from paramserver.model.versions import state_name
-from paramserver.worker import errors
 from paramserver.worker.adapters.flower.state import StrategyState
 from paramserver.worker.adapters.flower.values import dumps, loads
 from paramserver.worker.adapters.run_identity import REOPENED, reject, resume_is_forced
 from paramserver.worker.api.client.client import Client, connect
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, RankTaken
 from paramserver.worker.publish.publisher import Publisher, discard_parts, read_stored
 from paramserver.worker.publish.subscriber import Weights
 from paramserver.worker.transport.retry import Backoff, BackoffOptions

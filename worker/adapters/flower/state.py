@@ -22,8 +22,8 @@ from flwr.app import ConfigRecord
 from flwr.serverapp.strategy import Strategy
 
 from paramserver.common.checksum import digest
+from paramserver.errors import InvalidArgument
 from paramserver.worker.adapters.flower.values import difference, dumps, loads
-from paramserver.worker.errors import InvalidArgument
 
 log = logging.getLogger("paramserver")
 

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from paramserver.errors import InvalidArgument
 from paramserver.numerics.optimizers import OptimizerSpec, adam, adamw, momentum, sgd
-from paramserver.worker.errors import InvalidArgument
 
 _ARGUMENTS = {
     "clip_by_global_norm": {"max_norm"},

@@ -24,6 +24,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.common.listing import listed
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.model.spec import Reduction
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.adapters.jax.optax_chain import Recipe, check_callers
@@ -32,7 +33,6 @@ from paramserver.worker.adapters.run_identity import RunIdentity, identify_by_we
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.environment import rank_from_environment
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.types.param_groups import Hyperparameters
 from paramserver.worker.types.spec import Asynchronous, Bsp
 

@@ -16,7 +16,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.common.listing import listed
-from paramserver.worker.errors import InvalidArgument
+from paramserver.errors import InvalidArgument
 
 ALONE = "value"
 """The name of a tree that is a single array."""

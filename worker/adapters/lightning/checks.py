@@ -8,10 +8,10 @@ import lightning.pytorch as pl
 from lightning.pytorch.utilities.model_helpers import is_overridden
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 
+from paramserver.errors import FailedPrecondition, InvalidArgument, NotFound
 from paramserver.worker.adapters.pytorch.optimizer.weights.loading import first_step
 from paramserver.worker.adapters.run_identity import lacks_state
 from paramserver.worker.api.client.client import Client
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound
 from paramserver.worker.types.consistency import LINEARIZABLE
 
 _CLIP = "set Trainer(gradient_clip_val=...), which clips the mean gradient by its norm"

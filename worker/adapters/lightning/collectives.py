@@ -21,12 +21,12 @@ import numpy as np
 import torch
 from lightning.fabric.utilities.apply_func import apply_to_collection
 
+from paramserver.errors import FailedPrecondition
 from paramserver.numerics.optimizers import sgd
 from paramserver.worker.adapters.pytorch.common.connection import OptimizerClient, once_free
 from paramserver.worker.adapters.pytorch.optimizer.settings import RESTART_TIMEOUT_S
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model
-from paramserver.worker.errors import FailedPrecondition
 
 log = logging.getLogger("paramserver")
 

@@ -8,10 +8,10 @@ from typing import Any
 import lightning.pytorch as pl
 import torch
 
+from paramserver.errors import FailedPrecondition
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState
 from paramserver.worker.adapters.pytorch.resume.objects import State
 from paramserver.worker.adapters.pytorch.resume.random_state import set_random_state
-from paramserver.worker.errors import FailedPrecondition
 
 
 class DataPosition:

@@ -15,9 +15,9 @@ from typing import Any
 import lightning.pytorch as pl
 from lightning.pytorch.callbacks import ModelCheckpoint
 
+from paramserver.errors import FailedPrecondition
 from paramserver.worker.adapters.lightning import metrics
 from paramserver.worker.adapters.lightning.position import DataPosition
-from paramserver.worker.errors import FailedPrecondition
 
 _CHECKPOINT_FIELDS = ("_last_global_step_saved", "_last_checkpoint_saved", "_defer_save_until_validation")
 """The attributes of ModelCheckpoint that are missing from its state dict. They must be restored too, because they

@@ -19,6 +19,7 @@ from lightning.pytorch.callbacks import EarlyStopping
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 from lightning.pytorch.utilities.signature_utils import is_param_in_hook_signature
 
+from paramserver.errors import InvalidArgument, SpecMismatch
 from paramserver.worker.adapters.lightning.progress import FitProgress
 from paramserver.worker.adapters.pytorch.resume import resizing
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState
@@ -33,7 +34,6 @@ from paramserver.worker.adapters.pytorch.run.state import changes
 from paramserver.worker.adapters.pytorch.run.state.capture import blob_keys
 from paramserver.worker.adapters.pytorch.run.state.state import ACCEPT, check_resized
 from paramserver.worker.api.client.client import Client
-from paramserver.worker.errors import InvalidArgument, SpecMismatch
 
 log = logging.getLogger("paramserver")
 

@@ -28,6 +28,7 @@ from lightning.pytorch.utilities.exceptions import SIGTERMException
 from lightning.pytorch.utilities.rank_zero import rank_zero_only
 
 from paramserver.common.checksum import digest
+from paramserver.errors import FailedPrecondition
 from paramserver.worker.adapters.lightning import checks, metrics
 from paramserver.worker.adapters.lightning.collectives import Collectives, on_device, with_devices
 from paramserver.worker.adapters.lightning.progress import FitProgress
@@ -41,7 +42,6 @@ from paramserver.worker.api.client.client import Client
 from paramserver.worker.checkpoint.change import reject_ranks
 from paramserver.worker.device.arrays import bytes_of
 from paramserver.worker.environment import local_rank_from_environment, rank_from_environment
-from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.types.spec import Asynchronous
 
 log = logging.getLogger("paramserver")

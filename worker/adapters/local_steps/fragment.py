@@ -12,8 +12,8 @@ from typing import Any, Literal
 
 import numpy as np
 
+from paramserver import errors
 from paramserver.model.spec import ModelSpec, NonFinite
-from paramserver.worker import errors
 from paramserver.worker.adapters.local_steps.replica import TensorAccess
 from paramserver.worker.api.model.model import Model, components
 from paramserver.worker.concurrency.futures import Future

@@ -15,13 +15,13 @@ from typing import Any
 
 from paramserver.common.checksum import digest
 from paramserver.common.listing import listed
+from paramserver.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch
 from paramserver.model.fragments import FROZEN_PREFIX
 from paramserver.model.spec import Mode, ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.adapters.local_steps.replica import LocalModel, TensorEntry, TensorRole
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch
 
 _WRAPPERS = frozenset({"module", "_orig_mod", "_checkpoint_wrapped_module"})
 """Name components that PyTorch's wrappers add. Older releases stored them as part of the tensor names."""

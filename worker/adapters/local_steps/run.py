@@ -23,6 +23,7 @@ import numpy as np
 
 from paramserver.common.checksum import digest
 from paramserver.common.listing import listed
+from paramserver.errors import InvalidArgument
 from paramserver.model.fragments import fragment_name
 from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.worker.adapters.local_steps import opening
@@ -37,7 +38,6 @@ from paramserver.worker.adapters.shares.share import Share
 from paramserver.worker.api.arguments import given_fields
 from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.api.model.model import Model
-from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.types.spec import USUAL_GRACE_MS, rounds
 from paramserver.worker.types.tensors import Array

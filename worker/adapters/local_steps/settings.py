@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from paramserver.errors import InvalidArgument
 from paramserver.model.spec import WEIGHT_MAX
 from paramserver.numerics.optimizers import EXPECTED, OptimizerSpec, momentum
-from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.types.spec import check_name, rounds
 
 LATE = ("drop", "carry")

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from paramserver import errors
 from paramserver.model.spec import ModelSpec
-from paramserver.worker import errors
 from paramserver.worker.adapters.local_steps.fragment import EXCHANGE_S_MAX, Fragment
 from paramserver.worker.adapters.local_steps.replica import Divisible
 from paramserver.worker.adapters.local_steps.settings import DiLoCoSettings

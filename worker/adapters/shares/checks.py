@@ -11,10 +11,10 @@ from typing import Any
 
 import numpy as np
 
+from paramserver import errors
 from paramserver.model.spec import NonFinite
 from paramserver.numerics.codecs import first_beyond
 from paramserver.numerics.types import Flat
-from paramserver.worker import errors
 from paramserver.worker.adapters.shares.rank import SharedRank
 from paramserver.worker.api.model.model import steps_of
 from paramserver.worker.push.gradients import UNSENT, GradientPreparer, Norms, _norm

@@ -12,13 +12,13 @@ from collections.abc import Callable
 from dataclasses import astuple
 from typing import Any
 
+from paramserver.errors import ParameterServerError
 from paramserver.model.layout import Layout
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.protos import spec_from_proto, spec_to_proto, view_from_proto
 from paramserver.worker.adapters.shares.share import Share
 from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.cluster.catalogue import Description, ShardLocation
-from paramserver.worker.errors import ParameterServerError
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.transport.retry import DefaultTimeout
 

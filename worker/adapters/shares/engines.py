@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from paramserver.errors import FailedPrecondition
 from paramserver.model.layout import Layout
 from paramserver.model.plan import StepPlan
 from paramserver.model.spec import Mode
@@ -23,7 +24,6 @@ from paramserver.numerics.types import GradientCodec
 from paramserver.wire.frames import BlockFrame, BlockStatus
 from paramserver.worker.adapters.shares.share import Share
 from paramserver.worker.cluster.rank_lease import RankLease
-from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.pull.puller import PulledBlock
 from paramserver.worker.push.asynchronous import AsyncEngine
 from paramserver.worker.push.control import ANY_VIEW, StepControl

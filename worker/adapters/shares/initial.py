@@ -16,6 +16,7 @@ import threading
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
+from paramserver.errors import Cancelled, NotFound
 from paramserver.numerics.types import Flat
 from paramserver.wire.records import Record
 from paramserver.worker.adapters.shares.connections import Connections
@@ -24,7 +25,6 @@ from paramserver.worker.api.client.client import Client
 from paramserver.worker.checkpoint.contents import initial_rows
 from paramserver.worker.checkpoint.load import Loader
 from paramserver.worker.cluster.catalogue import Description
-from paramserver.worker.errors import Cancelled, NotFound
 from paramserver.worker.push.initial_values import Sender, SentByCaller
 from paramserver.worker.transport.refusals import LeaseGone
 

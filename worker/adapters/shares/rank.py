@@ -17,6 +17,7 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
+from paramserver.errors import Closed, ParameterServerError
 from paramserver.numerics.codecs import Codec
 from paramserver.numerics.types import GradientCodec
 from paramserver.worker.adapters.shares.connections import Connections
@@ -25,7 +26,6 @@ from paramserver.worker.api.model.model import Model, components
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.concurrency.within import within
-from paramserver.worker.errors import Closed, ParameterServerError
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.rounds import MemberEngine
 from paramserver.worker.transport.retry import CLOSE_TIMEOUT_S, Budget

@@ -25,6 +25,7 @@ from typing import Any, cast
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.errors import Gone, InvalidArgument
 from paramserver.model.spec import STEP_MAX
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.wire.frames import PushKind
@@ -35,7 +36,6 @@ from paramserver.worker.adapters.shares.steps import ShareTarget
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.api.model.rounds import WAITS_SHARE
 from paramserver.worker.cluster.catalogue import Catalogue
-from paramserver.worker.errors import Gone, InvalidArgument
 from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.push.gradients import Norms
 from paramserver.worker.push.round_buffers import INTEGER_MAX, NO_BUFFERS, Buffers

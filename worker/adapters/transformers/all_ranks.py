@@ -14,8 +14,8 @@ import torch
 import transformers
 from accelerate.utils import recursively_apply
 
+from paramserver.errors import InvalidArgument
 from paramserver.worker.adapters.pytorch.optimizer.api import DistributedOptimizer
-from paramserver.worker.errors import InvalidArgument
 
 
 class AllRanks:

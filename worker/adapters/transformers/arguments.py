@@ -18,9 +18,9 @@ import torch
 import transformers
 from accelerate.utils import DistributedType
 
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.adapters.pytorch.optimizer.collectives.backend import exchange_of
 from paramserver.worker.environment import local_rank_from_environment, rank_from_environment
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 _LAUNCHER_VARIABLES = ("LOCAL_RANK", "WORLD_SIZE", "PMI_SIZE", "OMPI_COMM_WORLD_SIZE", "MV2_COMM_WORLD_SIZE")
 _UNSUPPORTED = {

@@ -12,10 +12,10 @@ from typing import Any
 
 import transformers
 
+from paramserver.errors import SpecMismatch
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState
 from paramserver.worker.adapters.pytorch.run.job.job import Job
 from paramserver.worker.adapters.pytorch.run.state.state import ACCEPT
-from paramserver.worker.errors import SpecMismatch
 
 
 class DataPlace:

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, Any
 
 from transformers.trainer_callback import ExportableState
 
+from paramserver.errors import FailedPrecondition
 from paramserver.worker.adapters.transformers.batches import data_seed
-from paramserver.worker.errors import FailedPrecondition
 
 if TYPE_CHECKING:
     from transformers import Trainer

@@ -19,6 +19,7 @@ import torch
 import transformers
 from transformers.trainer_callback import ExportableState
 
+from paramserver.errors import FailedPrecondition, InvalidArgument, SpecMismatch
 from paramserver.worker.adapters.pytorch.resume.loaders import Pass
 from paramserver.worker.adapters.pytorch.run.job.job import Job
 from paramserver.worker.adapters.pytorch.run.job.milestones import Request, check_storage
@@ -26,7 +27,6 @@ from paramserver.worker.adapters.pytorch.run.job.options import TIMEOUT_S, separ
 from paramserver.worker.adapters.pytorch.run.loop.wrapping import wrapped_method
 from paramserver.worker.adapters.transformers.data_place import DataPlace
 from paramserver.worker.api.client.client import Client
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, SpecMismatch
 
 _TRAINER = "trainer"
 

@@ -11,9 +11,9 @@ from typing import Any
 
 import transformers
 
+from paramserver.errors import InvalidArgument
 from paramserver.worker.adapters.transformers.arguments import TrainingArguments, launcher_hidden
 from paramserver.worker.adapters.transformers.trainer import Trainer
-from paramserver.worker.errors import InvalidArgument
 
 _OPTIONS = ("name", "servers", "optimizer_options")
 _MUST_CALL_SUPER = (

@@ -21,6 +21,7 @@ import torch
 import transformers
 from transformers.trainer_utils import get_last_checkpoint
 
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.adapters.pytorch.common.run_facts import data_digest, plain_settings
 from paramserver.worker.adapters.pytorch.embedding.modules import check_no_tables
 from paramserver.worker.adapters.pytorch.optimizer import collectives
@@ -40,7 +41,6 @@ from paramserver.worker.adapters.transformers.progress import TrainerProgress
 from paramserver.worker.adapters.versions import release
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.checkpoint.change import reject_ranks
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 log = logging.getLogger("paramserver")
 

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.common.conditions import BUSY
+from paramserver.errors import CheckpointError, FailedPrecondition, Gone, InvalidArgument, NotFound, SpecMismatch
 from paramserver.model.fragments import fragment_name
 from paramserver.model.replacement import Replacement
 from paramserver.model.spec import Mode
@@ -40,7 +41,6 @@ from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.callbacks import Progress, reporting
 from paramserver.worker.concurrency.calls import Calls
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import CheckpointError, FailedPrecondition, Gone, InvalidArgument, NotFound, SpecMismatch
 from paramserver.worker.pull.replicas import ReplicaChooser
 from paramserver.worker.tables.edits import RowEditor
 from paramserver.worker.transport.network import Network

@@ -26,6 +26,13 @@ from typing import Any, Literal, TypeAlias, TypeVar
 
 from paramserver.common.listing import listed
 from paramserver.common.names import composed
+from paramserver.errors import (
+    DeadlineExceeded,
+    FailedPrecondition,
+    InvalidArgument,
+    ParameterServerError,
+    Unavailable,
+)
 from paramserver.model.layout import Layout
 from paramserver.model.plan import StepPlan
 from paramserver.model.spec import Mode as StoredMode
@@ -76,13 +83,6 @@ from paramserver.worker.environment import (
     from_environment,
     launched_rank,
     transport_from_environment,
-)
-from paramserver.worker.errors import (
-    DeadlineExceeded,
-    FailedPrecondition,
-    InvalidArgument,
-    ParameterServerError,
-    Unavailable,
 )
 from paramserver.worker.pull.replicas import PullPolicy, ReplicaChooser, checked_policy
 from paramserver.worker.push.gradients import GradientPreparer, Norms

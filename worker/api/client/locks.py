@@ -13,13 +13,7 @@ import secrets
 import threading
 from types import TracebackType
 
-from paramserver.wire.locks import LEASE_MS_MAX, LEASE_MS_MIN, PARTIES_MAX, PARTY_BYTES
-from paramserver.worker.api.arguments import check_version
-from paramserver.worker.cluster.catalogue import METADATA_ONLY, Catalogue, Description
-from paramserver.worker.cluster.locks import Claim, Party
-from paramserver.worker.concurrency.calls import Calls
-from paramserver.worker.concurrency.futures import Future, settled
-from paramserver.worker.errors import (
+from paramserver.errors import (
     Cancelled,
     Closed,
     DeadlineExceeded,
@@ -27,6 +21,12 @@ from paramserver.worker.errors import (
     InvalidArgument,
     LockLost,
 )
+from paramserver.wire.locks import LEASE_MS_MAX, LEASE_MS_MIN, PARTIES_MAX, PARTY_BYTES
+from paramserver.worker.api.arguments import check_version
+from paramserver.worker.cluster.catalogue import METADATA_ONLY, Catalogue, Description
+from paramserver.worker.cluster.locks import Claim, Party
+from paramserver.worker.concurrency.calls import Calls
+from paramserver.worker.concurrency.futures import Future, settled
 from paramserver.worker.transport.retry import CLOSE_TIMEOUT_S, TIMEOUT_S_MAX, check_timeout
 from paramserver.worker.types.spec import check_name
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 from paramserver.common.conditions import BUSY
 from paramserver.common.names import NAME_CHARACTERS_MAX
+from paramserver.errors import FailedPrecondition, NotFound
 from paramserver.model.history import Declared
 from paramserver.model.spec import ModelSpec
 from paramserver.worker.checkpoint.change import Plan, planned, warn_not_reset
@@ -17,7 +18,6 @@ from paramserver.worker.checkpoint.load import GIVE_UP_TIMEOUT_S
 from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.cluster.catalogue import CHANGE_POLL_S, Description
 from paramserver.worker.cluster.locks import Claim
-from paramserver.worker.errors import FailedPrecondition, NotFound
 from paramserver.worker.push.initial_values import Initial, RunInThread
 from paramserver.worker.tables.edits import RowEditor
 from paramserver.worker.tables.loading import InitialRows

@@ -24,6 +24,7 @@ import numpy as np
 from paramserver.common.listing import listed
 from paramserver.common.names import composed
 from paramserver.common.shell import suggested_command
+from paramserver.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch
 from paramserver.model.history import Declared, Entry
 from paramserver.model.layout import Layout
 from paramserver.model.ownership import needs_record
@@ -33,7 +34,6 @@ from paramserver.numerics.optimizers.interface import decimal
 from paramserver.worker.checkpoint.change import adopted, suggested
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.concurrency.user_threads import run_in_thread
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NotFound, SpecMismatch
 from paramserver.worker.push.initial_values import Initial, Initializer, Replaced
 from paramserver.worker.types.spec import Spec
 

@@ -15,6 +15,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from paramserver.errors import ParameterServerError
 from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import Codec, Encoded, encode
 from paramserver.numerics.tables.keys import Distinct
@@ -23,7 +24,6 @@ from paramserver.numerics.types import FLOAT
 from paramserver.worker.api.model.lost_names import check_kept, lost_names
 from paramserver.worker.cluster.catalogue import Catalogue, Description, ModelChanged
 from paramserver.worker.concurrency.user_threads import to_its_end
-from paramserver.worker.errors import ParameterServerError
 from paramserver.worker.pull.blocks import put_block
 from paramserver.worker.pull.destination import Target
 from paramserver.worker.pull.parts import Part, Parts

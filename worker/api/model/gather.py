@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.wire.records import GATHER_BYTES_MAX
 from paramserver.worker import plain_data
 from paramserver.worker.api.arguments import check_version
@@ -13,7 +14,6 @@ from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.api.model.steps import ModelSteps
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.device.batches import with_host_arrays
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.push.rounds import MemberEngine
 
 KEY_CHARACTERS_MAX = 50

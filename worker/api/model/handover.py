@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, Protocol
 import numpy as np
 
 from paramserver.common.listing import listed
+from paramserver.errors import FailedPrecondition, InvalidArgument, NonFinite
 from paramserver.numerics.types import Codec, Flat
 from paramserver.wire.frames import PushKind
 from paramserver.worker.api.model.handle import Handle
@@ -25,7 +26,6 @@ from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.device.arrays import on_host
 from paramserver.worker.device.caller import is_cupy
 from paramserver.worker.device.outgoing import Outgoing, TensorCopy
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NonFinite
 from paramserver.worker.pull.destination import Target
 from paramserver.worker.push.block_progress import BlockProgress
 from paramserver.worker.push.control import StepControl

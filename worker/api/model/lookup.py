@@ -8,13 +8,13 @@ from typing import Any
 
 import numpy as np
 
+from paramserver.errors import InvalidArgument
 from paramserver.numerics.tables.keys import HASH, Distinct, hashed, unhashed
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.worker.api.arguments import check_version
 from paramserver.worker.api.model.following import copied_keys
 from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.device.batches import copy_all_to_device, with_host_arrays
-from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.tables.arrays import check_names, keys_of, like

@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Any, Protocol
 
+from paramserver.errors import FailedPrecondition, OutcomeUnknown, ParameterServerError
 from paramserver.worker.api.model.creation import start_over
 from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import FailedPrecondition, OutcomeUnknown, ParameterServerError
 from paramserver.worker.push.positions import Position
 
 log = logging.getLogger("paramserver")

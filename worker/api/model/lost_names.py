@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
 
+from paramserver.errors import FailedPrecondition
 from paramserver.model.spec import ModelSpec
-from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.tables.names import full_name, places
 
 

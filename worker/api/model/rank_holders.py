@@ -9,7 +9,7 @@ import re
 import socket
 from collections.abc import Awaitable, Callable
 
-from paramserver.worker.errors import RankTaken
+from paramserver.errors import RankTaken
 from paramserver.worker.transport.retry import Backoff, BackoffOptions
 
 log = logging.getLogger("paramserver")

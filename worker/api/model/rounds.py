@@ -11,13 +11,13 @@ from collections.abc import Mapping
 from typing import Any
 
 from paramserver.common.conditions import Condition
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.model.spec import WEIGHT_MAX, NonFinite
 from paramserver.wire.frames import PushKind
 from paramserver.worker.api.arguments import check_version
 from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.api.model.steps import ModelSteps
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.push.gradients import PreparedGradient
 from paramserver.worker.push.round_buffers import NO_BUFFERS, Buffers, prepare_round
 from paramserver.worker.push.rounds import MemberEngine

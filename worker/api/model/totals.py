@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Collection
 from dataclasses import dataclass
 
+from paramserver.errors import Unavailable
 from paramserver.model import clocks
 from paramserver.numerics.tables.optimizers import RowOptimizer
 from paramserver.wire import table_usage
 from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import Unavailable
 from paramserver.worker.pull.puller import PulledBlock
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.tables.names import places

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Coroutine
 from typing import Any, TypeVar
 
+from paramserver.errors import ParameterServerError
 from paramserver.wire.records import Record
 from paramserver.worker.api.model.handle import Handle
-from paramserver.worker.errors import ParameterServerError
 
 T = TypeVar("T")
 CALL_S = 5.0

@@ -6,10 +6,10 @@ import os
 from collections.abc import Mapping
 from typing import Any
 
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.model.spec import Mode
 from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.environment import RANKS, rank_from_environment
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 WAIT_S_MAX = 3600
 ASP_RANKS = 64

@@ -10,8 +10,8 @@ import os
 from collections.abc import Collection
 from pathlib import Path
 
+from paramserver.errors import Gone, InvalidArgument, Unavailable
 from paramserver.wire.offsets import Offsets, Partition
-from paramserver.worker.errors import Gone, InvalidArgument, Unavailable
 
 log = logging.getLogger("paramserver")
 

@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
+from paramserver.errors import FailedPrecondition, Gone, InvalidArgument, NotFound, Unavailable
 from paramserver.wire.offsets import Offsets, Partition
-from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument, NotFound, Unavailable
 from paramserver.worker.transport.retry import check_timeout
 
 REQUIRED = {

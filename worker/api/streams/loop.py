@@ -15,6 +15,7 @@ from collections.abc import Callable, Coroutine, Generator, Iterator
 from dataclasses import replace
 from typing import Any, TypeAlias, TypeVar
 
+from paramserver.errors import FailedPrecondition, InvalidArgument, NonFinite, NormTooLarge
 from paramserver.model.spec import Mode
 from paramserver.wire.frames import PushKind
 from paramserver.wire.offsets import Partition, Progress, highest, in_order, progress_in
@@ -25,7 +26,6 @@ from paramserver.worker.api.streams.checks import check_options, check_ranks
 from paramserver.worker.api.streams.reader import BatchReader, Chunk, described
 from paramserver.worker.api.streams.source import Source
 from paramserver.worker.concurrency.futures import Future, settled
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NonFinite, NormTooLarge
 from paramserver.worker.push.positions import Position
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX
 

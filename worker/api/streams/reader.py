@@ -14,11 +14,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from paramserver.errors import Gone
 from paramserver.wire.offsets import Offsets, Partition, Progress, highest, in_order
 from paramserver.worker.api.streams.checks import check_advance, check_partitions
 from paramserver.worker.api.streams.source import Source
 from paramserver.worker.concurrency.user_threads import run_in_thread
-from paramserver.worker.errors import Gone
 
 log = logging.getLogger("paramserver")
 

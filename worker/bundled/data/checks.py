@@ -7,9 +7,9 @@ from typing import Any, Literal
 
 import numpy as np
 
+from paramserver.errors import InvalidArgument
 from paramserver.worker.bundled.data.dataset import BadRows, Dataset, Images, dataset
 from paramserver.worker.bundled.data.naming import PARTS
-from paramserver.worker.errors import InvalidArgument
 
 BYTES_MAX = 1 << 30
 """Limit for the uncompressed values of one file."""

@@ -15,7 +15,7 @@ from typing import Any
 from paramserver.common.delimited import BLANK, DelimitedFile, Row, trimmed
 from paramserver.common.listing import listed
 from paramserver.common.textfiles import TextFileError
-from paramserver.worker.errors import InvalidArgument
+from paramserver.errors import InvalidArgument
 
 _NUMBER = re.compile(r"[+-]?(\d+[.,]?\d*|[.,]\d+)([eE][+-]?\d{1,3})?")
 _GROUPED = re.compile(r"[+-]?[1-9]\d{0,2}(?P<mark>[.,' \xa0\u202f\u2019])\d{3}((?P=mark)\d{3})*((?!(?P=mark))[.,]\d+)?")

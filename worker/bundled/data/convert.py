@@ -17,10 +17,10 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.common.listing import listed
+from paramserver.errors import InvalidArgument
 from paramserver.worker.bundled.data.checks import CLASSES_MAX, PIXEL_MAX, OnBadRows, bad_rows_at, checked
 from paramserver.worker.bundled.data.dataset import BadRows, Dataset, Images
 from paramserver.worker.bundled.data.digits import split_order
-from paramserver.worker.errors import InvalidArgument
 
 HELD_OUT_EVERY = 5
 """Without labelled test data, one image in this many is held out."""

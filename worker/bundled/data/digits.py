@@ -15,8 +15,8 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.errors import InvalidArgument
 from paramserver.worker.bundled.data.dataset import Dataset, Images, IntArray, dataset
-from paramserver.worker.errors import InvalidArgument
 
 NAME = "digits"
 CLASSES = 10

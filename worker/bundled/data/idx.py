@@ -22,6 +22,7 @@ from typing import Any, BinaryIO
 import numpy as np
 import numpy.typing as npt
 
+from paramserver.errors import InvalidArgument
 from paramserver.worker.bundled.data.checks import (
     BAD_ROWS,
     BYTES_MAX,
@@ -33,7 +34,6 @@ from paramserver.worker.bundled.data.checks import (
 )
 from paramserver.worker.bundled.data.dataset import BadRows, Dataset, Images
 from paramserver.worker.bundled.data.naming import FILES, PARTS, find
-from paramserver.worker.errors import InvalidArgument
 
 _UNSIGNED_BYTES = 8
 _INTEGERS = 12

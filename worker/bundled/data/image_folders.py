@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from paramserver.errors import InvalidArgument
 from paramserver.worker.bundled.data.checks import BYTES_MAX, CLASSES_MAX, SIDE_MAX, bad_rows_at
 from paramserver.worker.bundled.data.convert import Array, Rows
 from paramserver.worker.bundled.data.naming import DEPTH_MAX, ambiguous, pairs, split_of
-from paramserver.worker.errors import InvalidArgument
 
 if TYPE_CHECKING:
     from PIL.Image import Image

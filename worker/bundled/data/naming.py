@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from paramserver.worker.errors import InvalidArgument
+from paramserver.errors import InvalidArgument
 
 PARTS = ("training", "held out")
 FILES = {

@@ -17,10 +17,10 @@ from pathlib import Path
 
 import numpy as np
 
+from paramserver.errors import InvalidArgument
 from paramserver.worker.bundled.data.checks import BYTES_MAX, SIDE_MAX
 from paramserver.worker.bundled.data.convert import Array, Rows
 from paramserver.worker.bundled.data.naming import SHOWN_MAX, ambiguous, split_of
-from paramserver.worker.errors import InvalidArgument
 
 ENDING = ".npz"
 FILES = (("train-imgs", "train-labels"), ("test-imgs", "test-labels"))

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from paramserver.errors import InvalidArgument
 from paramserver.worker.bundled.data import digits, idx, image_folders, naming, npz, tables
 from paramserver.worker.bundled.data.checks import OnBadRows
 from paramserver.worker.bundled.data.convert import Rows, assemble
 from paramserver.worker.bundled.data.dataset import Dataset
-from paramserver.worker.errors import InvalidArgument
 
 _ENDINGS = (npz.ENDING, *tables.ENDINGS)
 

@@ -19,10 +19,10 @@ import numpy as np
 
 from paramserver.common.delimited import SAMPLE_ROWS, DelimitedFile, trimmed
 from paramserver.common.textfiles import TextFileError
+from paramserver.errors import InvalidArgument
 from paramserver.worker.bundled.data.checks import BYTES_MAX, SIDE_MAX, bad_rows_at
 from paramserver.worker.bundled.data.convert import Array, Rows, number
 from paramserver.worker.bundled.data.naming import SHOWN_MAX
-from paramserver.worker.errors import InvalidArgument
 
 ENDINGS = (".csv", ".tsv", ".csv.gz", ".tsv.gz")
 _LABEL_NAMES = ("label", "labels", "class", "target", "y", "digit", "category")

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from paramserver.common.listing import listed
+from paramserver.errors import InvalidArgument
 from paramserver.model.spec import Mode, ModelSpec, NonFinite, TensorSpec
 from paramserver.numerics.optimizers import OPTIMIZERS, OptimizerSpec
 from paramserver.numerics.types import Codec, GradientCodec
@@ -25,7 +26,6 @@ from paramserver.worker.bundled.data.checks import BAD_ROWS, OnBadRows
 from paramserver.worker.bundled.data.dataset import Dataset
 from paramserver.worker.bundled.training.mixed import Mixed
 from paramserver.worker.bundled.training.network import NETWORKS, NeuralNetwork, build
-from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.transport.retry import TIMEOUT_S, DefaultLimit
 
 PATIENCE_S = DefaultLimit(3600.0)

@@ -6,9 +6,9 @@ import json
 from unicodedata import normalize
 
 from paramserver.common.listing import listed
+from paramserver.errors import InvalidArgument
 from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.bundled.training.events import DataLoaded
-from paramserver.worker.errors import InvalidArgument
 
 KEY = "data set"
 _ANY_STEP = 2**62

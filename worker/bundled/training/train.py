@@ -21,6 +21,7 @@ from typing import TypeVar
 
 from paramserver.common.allocator import keep_memory
 from paramserver.common.listing import listed
+from paramserver.errors import DeadlineExceeded, DeviceOutOfMemory, InvalidArgument, RankTaken
 from paramserver.model.spec import Mode
 from paramserver.worker import device as devices
 from paramserver.worker.api.arguments import ANY_RANK
@@ -45,7 +46,6 @@ from paramserver.worker.bundled.training.events import (
 )
 from paramserver.worker.cluster.session import SessionInUse, default_path
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import DeadlineExceeded, DeviceOutOfMemory, InvalidArgument, RankTaken
 from paramserver.worker.push.diagnostics import ABSENT_HINT
 from paramserver.worker.transport.retry import DefaultLimit
 from paramserver.worker.types.spec import mode_of

@@ -17,7 +17,7 @@ from dataclasses import replace
 from typing import Any
 
 from paramserver.common.checksum import digest
-from paramserver.worker.errors import (
+from paramserver.errors import (
     CheckpointError,
     FailedPrecondition,
     Gone,

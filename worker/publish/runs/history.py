@@ -9,8 +9,8 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from paramserver.common.checksum import digest
+from paramserver.errors import FailedPrecondition, Gone, ProtocolError
 from paramserver.model.run_versions import REVISION
-from paramserver.worker.errors import FailedPrecondition, Gone, ProtocolError
 from paramserver.worker.publish.runs.manifest import HISTORY_FORMAT, LENGTH, framed
 
 KEEP = 5

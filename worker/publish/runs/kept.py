@@ -7,11 +7,11 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from typing import TypeVar
 
+from paramserver.errors import CheckpointError, Gone, InvalidArgument, NotFound
 from paramserver.model.run_versions import labels_of
 from paramserver.worker.cluster.catalogue import PublishedVersion
 from paramserver.worker.concurrency.tasks import with_background
 from paramserver.worker.concurrency.user_threads import run_in_thread
-from paramserver.worker.errors import CheckpointError, Gone, InvalidArgument, NotFound
 from paramserver.worker.publish.connection import PublishingContext, hold
 from paramserver.worker.publish.runs.history import History, Version, find
 from paramserver.worker.publish.runs.lists import locate

@@ -14,8 +14,8 @@ from dataclasses import replace
 from urllib.parse import unquote
 
 from paramserver.common import rehearsal
+from paramserver.errors import CheckpointError, FailedPrecondition, InvalidArgument
 from paramserver.worker.environment import STORAGE
-from paramserver.worker.errors import CheckpointError, FailedPrecondition, InvalidArgument
 from paramserver.worker.publish.runs.history import History
 from paramserver.worker.publish.runs.storage import (
     DIRECTORY,

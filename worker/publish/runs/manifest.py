@@ -17,11 +17,11 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, TypedDict
 
 from paramserver.common.checksum import digest
+from paramserver.errors import InvalidArgument, ProtocolError
 from paramserver.model.run_versions import RUN_LAYOUT
 from paramserver.model.spec import BLOCK_BYTES_MULTIPLE
 from paramserver.numerics.types import BLOCK_BYTES_MAX
 from paramserver.worker.cluster.catalogue import PublishedVersion
-from paramserver.worker.errors import InvalidArgument, ProtocolError
 
 FORMAT, HISTORY_FORMAT = 1, 2
 """The servers store either a version itself, or the list of the versions that are in files."""

@@ -8,9 +8,7 @@ import shlex
 from collections.abc import Iterator
 from typing import Any
 
-from paramserver.model.spec import Mode
-from paramserver.worker.api.client.client import Client
-from paramserver.worker.errors import (
+from paramserver.errors import (
     CheckpointError,
     FailedPrecondition,
     InvalidArgument,
@@ -18,6 +16,8 @@ from paramserver.worker.errors import (
     RankTaken,
     SpecMismatch,
 )
+from paramserver.model.spec import Mode
+from paramserver.worker.api.client.client import Client
 from paramserver.worker.publish.connection import hold
 from paramserver.worker.publish.contents import Bytes
 from paramserver.worker.publish.runs.file_store import FileShares, FileStore, delete_files

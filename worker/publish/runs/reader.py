@@ -14,13 +14,13 @@ from typing import Any
 import numpy as np
 
 from paramserver.common.checksum import digest
+from paramserver.errors import CheckpointError, InvalidArgument, ProtocolError
 from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import floats
 from paramserver.worker import plain_data
 from paramserver.worker.checkpoint.safetensors_format import BF16, TYPE_NAMES, TYPES
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.concurrency.user_threads import run_in_thread
-from paramserver.worker.errors import CheckpointError, InvalidArgument, ProtocolError
 from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.contents import FLOAT8, Bytes, NamedTensors, written
 from paramserver.worker.publish.runs.history import Version

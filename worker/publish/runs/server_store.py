@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 
 from paramserver.common.checksum import digest
+from paramserver.errors import DeadlineExceeded, FailedPrecondition, NotFound, ParameterServerError
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.concurrency.tasks import all_of
-from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, NotFound, ParameterServerError
 from paramserver.worker.publish.contents import Bytes
 from paramserver.worker.publish.runs.history import History, Version, find
 from paramserver.worker.publish.runs.manifest import PRIVATE, Manifest

@@ -22,7 +22,7 @@ from urllib.parse import quote, urlsplit
 
 from paramserver.common.atomic_files import sync
 from paramserver.common.checksum import Buffer, digest
-from paramserver.worker.errors import CheckpointError, InvalidArgument, ParameterServerError, ResourceExhausted
+from paramserver.errors import CheckpointError, InvalidArgument, ParameterServerError, ResourceExhausted
 
 T = TypeVar("T")
 

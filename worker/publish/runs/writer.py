@@ -15,6 +15,7 @@ from typing import Any
 import numpy as np
 
 from paramserver.common.checksum import digest
+from paramserver.errors import RankTaken, SpecMismatch
 from paramserver.model.layout import Layout
 from paramserver.model.run_versions import Label, tensor_name, tensors_of
 from paramserver.model.versions import SEPARATOR
@@ -22,7 +23,6 @@ from paramserver.numerics.types import BLOCK_BYTES_MAX, FLOAT, Flat
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.cluster.catalogue import PublishedVersion
 from paramserver.worker.concurrency.tasks import with_background
-from paramserver.worker.errors import RankTaken, SpecMismatch
 from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.publish.contents import Bytes
 from paramserver.worker.publish.publishing import Publishing, Retention

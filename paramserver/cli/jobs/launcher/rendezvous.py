@@ -39,11 +39,11 @@ from paramserver.cli.jobs.launcher.watchdog import statuses
 from paramserver.cli.text import escape
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import CLOSED_CAUSE
+from paramserver.errors import DeadlineExceeded, FailedPrecondition, LockLost, ParameterServerError
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.worker.api.client.client import Client, connect, waits_for_opening
 from paramserver.worker.api.client.locks import Lock
 from paramserver.worker.cluster.locks import list_locks
-from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, LockLost, ParameterServerError
 
 LEASE_S = 4.0
 RENEWALS = 3

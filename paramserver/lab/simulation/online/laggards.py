@@ -12,6 +12,7 @@ import random
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from paramserver.errors import DeadlineExceeded, Unavailable
 from paramserver.lab.simulation.online import counter
 from paramserver.lab.simulation.online.events import Level
 from paramserver.lab.simulation.online.job import Job
@@ -22,7 +23,6 @@ from paramserver.lab.simulation.online.servers import DURATIONS_S, Servers
 from paramserver.lab.simulation.online.stage import FOUNDERS, Stage
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 from paramserver.server.membership.startup import CONNECT_S
-from paramserver.worker.errors import DeadlineExceeded, Unavailable
 from paramserver.worker.pull.replicas import PullPolicy
 
 PREPARED, OVER_GRPC = PullPolicy.LEAST_OUTSTANDING, PullPolicy.ROUND_ROBIN

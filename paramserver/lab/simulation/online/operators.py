@@ -20,6 +20,7 @@ from paramserver.admin.backup_folder import BackupError
 from paramserver.admin.requests import AdminError
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import stream
+from paramserver.errors import ParameterServerError, ProtocolError
 from paramserver.lab.simulation.online import counter
 from paramserver.lab.simulation.online.counter import NAME, ROWS_TO_DELETE, ROWS_TO_WRITE, SUMS
 from paramserver.lab.simulation.online.job import MUTED_S, Job
@@ -30,7 +31,6 @@ from paramserver.lab.simulation.online.stage import Stage
 from paramserver.lab.simulation.unattended.clients import SimulatedAdmin, SimulatedClient, TracedProgress
 from paramserver.lab.simulation.unattended.programs import Program, sleep
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.worker.errors import ParameterServerError, ProtocolError
 
 COMMAND_TIMEOUT_S = 10.0
 """A save needs 6 s to notice that a step has stalled halfway, and then still has to read the model."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 from paramserver.consensus.simulation.errors import Violated
+from paramserver.errors import DeadlineExceeded, Unavailable
 from paramserver.lab.simulation.online import counter
 from paramserver.lab.simulation.online.events import Level
 from paramserver.lab.simulation.online.readers import read
@@ -13,7 +14,6 @@ from paramserver.lab.simulation.online.stage import FOUNDERS, Stage
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model, components
-from paramserver.worker.errors import DeadlineExceeded, Unavailable
 from paramserver.worker.types.consistency import ALLOW_STALE
 
 WITHOUT_MAJORITY_S, OPENING_S = 3.0, 2.5

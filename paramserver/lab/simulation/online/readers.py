@@ -10,6 +10,7 @@ from typing import Any
 import paramserver
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import stream
+from paramserver.errors import DeadlineExceeded, ParameterServerError, Unavailable
 from paramserver.lab.simulation.online import counter
 from paramserver.lab.simulation.online.events import Level, Reader
 from paramserver.lab.simulation.online.ledger import Read
@@ -17,7 +18,6 @@ from paramserver.lab.simulation.online.servers import Servers
 from paramserver.lab.simulation.online.stage import Stage
 from paramserver.lab.simulation.unattended.programs import sleep
 from paramserver.worker.api.model.model import Model
-from paramserver.worker.errors import DeadlineExceeded, ParameterServerError, Unavailable
 
 OPTIONS: dict[Level, dict[str, Any]] = {
     Level.DEFAULT: {},

@@ -16,13 +16,13 @@ import numpy as np
 
 import paramserver
 from paramserver.consensus.simulation.errors import Violated
+from paramserver.errors import NotFound, ParameterServerError
 from paramserver.lab.simulation.online.servers import Servers
 from paramserver.lab.simulation.online.stage import TIMEOUT_S, Stage
 from paramserver.lab.simulation.unattended.clients import SimulatedClient
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.worker.api.model.model import Model
-from paramserver.worker.errors import NotFound, ParameterServerError
 
 TABLE, KEYS = "votes", np.arange(1)
 MAX_ROWS = 50_000

@@ -19,6 +19,7 @@ from pathlib import Path
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.report import Report
+from paramserver.errors import DeadlineExceeded, Unavailable
 from paramserver.lab.simulation.online import counter, outages, readers
 from paramserver.lab.simulation.online.data import Stream
 from paramserver.lab.simulation.online.events import Event, Kind, Level, Story, draw_story
@@ -31,7 +32,6 @@ from paramserver.lab.simulation.online.servers import Servers
 from paramserver.lab.simulation.online.stage import TIMEOUT_S, Plot, Stage
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 from paramserver.worker.api.model.model import Model
-from paramserver.worker.errors import DeadlineExceeded, Unavailable
 from paramserver.worker.transport.retry import JITTER
 
 WARM_UP_S = 0.4

@@ -10,6 +10,7 @@ import math
 from dataclasses import dataclass
 
 from paramserver.consensus.simulation.schedule import stream
+from paramserver.errors import NonFinite, ParameterServerError, ProtocolError, RankTaken
 from paramserver.lab.simulation.online import counter
 from paramserver.lab.simulation.online.data import Offsets, StreamSource
 from paramserver.lab.simulation.online.ledger import Read
@@ -17,7 +18,6 @@ from paramserver.lab.simulation.online.stage import LEASE_MS, Stage
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import NonFinite, ParameterServerError, ProtocolError, RankTaken
 from paramserver.worker.types.tensors import Pushed
 
 POLL_S, RESTART_S = 0.02, 0.25

@@ -15,6 +15,7 @@ from paramserver.admin import founding
 from paramserver.admin.requests import AdminError
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.simulation.errors import Violated
+from paramserver.errors import ParameterServerError
 from paramserver.lab.simulation.server import Server
 from paramserver.lab.simulation.stories.accidents import Scene
 from paramserver.lab.simulation.stories.checks import Checks
@@ -26,7 +27,6 @@ from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
 from paramserver.server.catalogue.state import NodeState
 from paramserver.server.observe.health import OK
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.worker.errors import ParameterServerError
 
 TIMEOUT_S = 3.0
 INIT_TIMEOUT_S = 6.0

@@ -13,12 +13,12 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from paramserver.errors import InvalidArgument
 from paramserver.serving.bundled import Bundled
 from paramserver.worker.bundled.data import sources
 from paramserver.worker.bundled.data.checks import OnBadRows
 from paramserver.worker.bundled.data.dataset import Dataset, Images, dataset
 from paramserver.worker.bundled.training.config import TrainConfig
-from paramserver.worker.errors import InvalidArgument
 
 PIXELS = np.random.default_rng(3).integers(0, 256, (20, 8, 8), np.uint8)
 LABELS = np.arange(20) % 10

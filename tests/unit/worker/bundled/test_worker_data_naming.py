@@ -12,8 +12,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from paramserver.errors import InvalidArgument
 from paramserver.worker.bundled.data import idx, sources
-from paramserver.worker.errors import InvalidArgument
 from tests.unit.worker.idx_files import packed
 
 PIXELS = np.random.default_rng(2).integers(0, 256, (12, 9, 8), np.uint8)

@@ -10,8 +10,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from paramserver.errors import InvalidArgument
 from paramserver.worker.bundled.data import idx, sources
-from paramserver.worker.errors import InvalidArgument
 from tests.unit.worker.idx_files import packed, write
 
 TRAIN_IMAGES, TRAIN_LABELS = idx.FILES["training"]

@@ -7,9 +7,9 @@ import sys
 import numpy as np
 import pytest
 
+from paramserver.errors import InvalidArgument
 from paramserver.worker import device
 from paramserver.worker.bundled.training.mlp import Mlp
-from paramserver.worker.errors import InvalidArgument
 
 
 @pytest.mark.parametrize("sizes", [(3, 4), (5, 6, 3), (4, 7, 5, 3)])

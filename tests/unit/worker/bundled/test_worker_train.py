@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver import errors
 from paramserver.numerics.optimizers import OPTIMIZERS, Adam, Momentum, Sgd
-from paramserver.worker import errors
 from paramserver.worker.api.client.client import connect
 from paramserver.worker.bundled.data.augment import Augmentation
 from paramserver.worker.bundled.training import train as loop

@@ -9,9 +9,9 @@ from unittest import mock
 import numpy as np
 import pytest
 
+from paramserver.errors import InvalidArgument
 from paramserver.worker import device as devices
 from paramserver.worker.api.link import Link
-from paramserver.worker.errors import InvalidArgument
 from tests.softgpu import control
 from tests.unit.worker.device.helpers import (
     device_of,

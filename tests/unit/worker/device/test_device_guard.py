@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from paramserver.worker import errors
+from paramserver import errors
 from paramserver.worker.device.guard import guarded
 
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from paramserver import errors
 from paramserver.worker import device as devices
-from paramserver.worker import errors
 from paramserver.worker.device import guard, installation
 from paramserver.worker.device.installation import Installation
 

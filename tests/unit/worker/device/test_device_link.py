@@ -12,10 +12,10 @@ from unittest.mock import Mock
 import numpy as np
 import pytest
 
+from paramserver import errors
 from paramserver.model.spec import NonFinite
 from paramserver.numerics.codecs import Codec, decode, encode
 from paramserver.numerics.optimizers import sgd
-from paramserver.worker import errors
 from paramserver.worker.api.link import Link
 from paramserver.worker.device.scaling import LossScale
 from tests.softgpu import control

@@ -8,10 +8,10 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver.errors import InvalidArgument
 from paramserver.numerics.codecs import Codec, Encoded, encode, floats
 from paramserver.worker.device.kernels import LIMITS
 from paramserver.worker.device.outgoing import Outgoing
-from paramserver.worker.errors import InvalidArgument
 from tests.softgpu import control
 from tests.unit.worker.device.helpers import (
     GPU_KINDS,

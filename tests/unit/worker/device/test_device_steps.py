@@ -8,8 +8,8 @@ from typing import Any
 import numpy as np
 import pytest
 
+from paramserver import errors
 from paramserver.model.spec import NonFinite
-from paramserver.worker import errors
 from paramserver.worker.api.link import Link
 from tests.softgpu import control
 from tests.unit.worker.device.helpers import GPU_KINDS, device_of, keep_busy, late, random_gradients

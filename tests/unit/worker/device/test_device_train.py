@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from paramserver import errors
 from paramserver.numerics.codecs import Codec
 from paramserver.numerics.optimizers import Sgd
-from paramserver.worker import errors
 from paramserver.worker.api.client.client import connect
 from paramserver.worker.bundled.training import train as loop
 from paramserver.worker.bundled.training.config import TrainConfig

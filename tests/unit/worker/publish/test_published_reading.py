@@ -12,12 +12,12 @@ import numpy as np
 import pytest
 
 from paramserver import aio
+from paramserver.errors import DeadlineExceeded, NotFound, ProtocolError, Unavailable
 from paramserver.model.spec import Mode, NonFinite
 from paramserver.model.versions import PARTS
 from paramserver.numerics.types import BLOCK_BYTES_MAX, Flat
 from paramserver.worker.cluster.catalogue import PublishedVersion
 from paramserver.worker.concurrency.calls import Calls
-from paramserver.worker.errors import DeadlineExceeded, NotFound, ProtocolError, Unavailable
 from paramserver.worker.publish import subscriber, version_reader
 from paramserver.worker.publish.contents import NamedTensors, packed
 from paramserver.worker.publish.staging import weights_spec

@@ -15,9 +15,9 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
+from paramserver.errors import RankTaken
 from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.environment import SERVERS, SESSION
-from paramserver.worker.errors import RankTaken
 from paramserver.worker.transport.retry import TIMEOUT_S, Backoff, BackoffOptions
 
 log = logging.getLogger("paramserver")

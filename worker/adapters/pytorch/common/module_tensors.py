@@ -10,10 +10,10 @@ from collections.abc import Callable, Collection, Iterator
 import torch
 from torch.nn.parallel import DataParallel, DistributedDataParallel
 
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.process_group import check_supported, reshard
 from paramserver.worker.device.arrays import check_plain
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.publish.names import WRAPPERS
 
 DTYPES = (torch.float32, torch.bfloat16, torch.float16)

@@ -19,9 +19,9 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from paramserver.common.instances import instances_of
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.device.arrays import check_plain
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.group import WorkerGroup
 
 ProcessGroup: TypeAlias = "dist.ProcessGroup"

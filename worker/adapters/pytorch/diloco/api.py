@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.adapters.local_steps.run import CountsProcesses, DiLoCoRun
 from paramserver.worker.adapters.local_steps.settings import USUAL_OUTER, DiLoCoSettings
@@ -33,7 +34,6 @@ from paramserver.worker.adapters.pytorch.diloco.replica import OUTSIDE, OUTSIDE_
 from paramserver.worker.adapters.pytorch.embedding.modules import check_no_tables
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 __all__ = ["DiLoCo"]
 

@@ -14,6 +14,7 @@ import numpy.typing as npt
 import torch
 
 from paramserver.common.checksum import digest
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.adapters.local_steps.replica import TensorEntry, TensorRole
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.exchange import ShareExchange
@@ -22,7 +23,6 @@ from paramserver.worker.adapters.pytorch.common.module_tensors import DTYPES, Mo
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup, local_part
 from paramserver.worker.adapters.shares.share import Share
 from paramserver.worker.device.arrays import bytes_of
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.types.tensors import Array
 
 log = logging.getLogger("paramserver.diloco")

@@ -22,6 +22,7 @@ import torch
 
 from paramserver.common.checksum import crc32c
 from paramserver.common.listing import listed
+from paramserver.errors import InvalidArgument
 from paramserver.numerics.optimizers import sgd
 from paramserver.numerics.tables.keys import Distinct, Keys
 from paramserver.numerics.tables.spec import MEMBER_BITS, ROWS_MAX
@@ -30,7 +31,6 @@ from paramserver.worker.adapters.pytorch.common.staging import to_device
 from paramserver.worker.adapters.pytorch.embedding.modules import Embedding, expanded, look_up
 from paramserver.worker.adapters.pytorch.embedding.omitted_rows import OmittedRows
 from paramserver.worker.adapters.pytorch.embedding.sparse_features import Feature, read_features, unpadded
-from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.tables.names import shared_name
 from paramserver.worker.types.table_spec import table
 

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.adapters.pytorch.embedding.collections import (
     EmbeddingBagCollection,
     EmbeddingCollection,
@@ -18,7 +19,6 @@ from paramserver.worker.adapters.pytorch.embedding.collections import (
     check_named,
     options_of,
 )
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 _ROWS = "_paramserver_rows"
 

@@ -23,6 +23,7 @@ import numpy.typing as npt
 import torch
 
 from paramserver.common.listing import listed
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.numerics.optimizers import sgd
 from paramserver.numerics.tables.batches import RowGradients, sums_by_key
 from paramserver.numerics.tables.keys import (
@@ -45,7 +46,6 @@ from paramserver.worker.adapters.pytorch.common.staging import to_device
 from paramserver.worker.adapters.pytorch.embedding import omitted_rows, placeholder
 from paramserver.worker.adapters.pytorch.embedding.sparse_features import integers
 from paramserver.worker.checkpoint.tables import TABLES
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.publish.names import WRAPPERS
 from paramserver.worker.publish.table_readers import TableReaders
 from paramserver.worker.types.table_spec import table

@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 
 import torch
 
-from paramserver.worker.errors import FailedPrecondition
+from paramserver.errors import FailedPrecondition
 
 accepted = contextvars.ContextVar("accepted", default=False)
 """Whether the caller is inside `without_rows`."""

@@ -13,7 +13,7 @@ from typing import Any
 
 import torch
 
-from paramserver.worker.errors import InvalidArgument
+from paramserver.errors import InvalidArgument
 
 _NOT_VALUES = ("requires_grad_", "share_memory_", "detach_", "rename_")
 _WRITES = (

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from paramserver.errors import InvalidArgument
 from paramserver.numerics.optimizers import sgd
 from paramserver.numerics.tables.keys import hashed, initial_rows
 from paramserver.numerics.tables.spec import MEMBER_BITS, ROWS_MAX, TableSpec
@@ -25,7 +26,6 @@ from paramserver.worker.adapters.pytorch.embedding.omitted_rows import without_r
 from paramserver.worker.adapters.pytorch.embedding.sparse_features import read_features
 from paramserver.worker.checkpoint.table_import import from_export, open_export
 from paramserver.worker.checkpoint.tables import SPECS, TABLES
-from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.tables.names import with_members
 
 CHUNK_ROWS = 1 << 16

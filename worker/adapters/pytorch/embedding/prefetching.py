@@ -17,8 +17,8 @@ from typing import Any, TypeVar
 import numpy as np
 import torch
 
+from paramserver.errors import InvalidArgument
 from paramserver.worker.adapters.pytorch.embedding.collections import _Collection
-from paramserver.worker.errors import InvalidArgument
 
 T = TypeVar("T")
 _BATCH, _RANDOM = "paramserver.batch", "paramserver.random"

@@ -10,8 +10,8 @@ import numpy as np
 import torch
 
 from paramserver.common.listing import listed
+from paramserver.errors import InvalidArgument
 from paramserver.numerics.tables.keys import Keys
-from paramserver.worker.errors import InvalidArgument
 
 
 class Feature(NamedTuple):

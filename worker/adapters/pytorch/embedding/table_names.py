@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from paramserver.common.listing import listed
-from paramserver.worker.errors import ParameterServerError
+from paramserver.errors import ParameterServerError
 
 
 @contextlib.contextmanager

@@ -21,6 +21,7 @@ from typing import Any, Literal
 
 import torch
 
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.process_group import ProcessGroup, is_distributed
@@ -40,7 +41,6 @@ from paramserver.worker.adapters.pytorch.resume.probe import Probe
 from paramserver.worker.adapters.run_identity import RunIdentity
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 __all__ = ["DistributedOptimizer"]
 

@@ -24,6 +24,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from paramserver.errors import Cancelled, FailedPrecondition, ParameterServerError
 from paramserver.model.spec import STEP_MAX
 from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker import plain_data
@@ -34,7 +35,6 @@ from paramserver.worker.api.model.model import Model, components, steps_of
 from paramserver.worker.api.model.steps import ModelSteps
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.environment import LAUNCH
-from paramserver.worker.errors import Cancelled, FailedPrecondition, ParameterServerError
 
 Lacks = Callable[[int, Mapping[str, float]], bool]
 """Returns whether a wait lacks the contribution of a rank whose counters have these values."""

@@ -10,10 +10,10 @@ from typing import Any
 import torch
 
 from paramserver.common.listing import either
+from paramserver.errors import InvalidArgument
 from paramserver.numerics.optimizers import OPTIMIZERS, OptimizerSpec
 from paramserver.numerics.optimizers.interface import decimal
 from paramserver.worker.adapters.pytorch.common import internals
-from paramserver.worker.errors import InvalidArgument
 
 USE_WORKERS = (
     "with one process per rank, any optimizer runs on the workers (update_on=), and DiLoCo takes any optimizer"

@@ -13,9 +13,9 @@ from typing import Any
 
 import torch
 
+from paramserver.errors import FailedPrecondition
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.optimizer.state.server_state import ServerState
-from paramserver.worker.errors import FailedPrecondition
 
 
 class FixedGroups:

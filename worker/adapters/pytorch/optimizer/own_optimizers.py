@@ -14,6 +14,7 @@ from typing import Any
 
 import torch
 
+from paramserver.errors import FailedPrecondition, InvalidArgument, SpecMismatch
 from paramserver.numerics.optimizers import Replace
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.common import internals
@@ -28,7 +29,6 @@ from paramserver.worker.adapters.pytorch.resume.nested import leaves, mapped
 from paramserver.worker.adapters.pytorch.resume.snapshot import NO_LIMIT, Snapshot, difference, placed
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, SpecMismatch
 
 _PARAMETERS = ("params", "param_names")
 _BASE_ATTRIBUTES = {*vars(torch.optim.SGD([torch.zeros(1)])), *internals.OPTIMIZER_FLAGS}

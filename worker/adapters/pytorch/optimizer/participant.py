@@ -22,6 +22,7 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import ExponentialLR
 
+from paramserver.errors import FailedPrecondition, InvalidArgument, ParameterServerError
 from paramserver.model.spec import ModelSpec
 from paramserver.worker.adapters.pytorch.common import internals, run_facts
 from paramserver.worker.adapters.pytorch.common.connection import OptimizerClient
@@ -40,7 +41,6 @@ from paramserver.worker.adapters.pytorch.optimizer.weights import loading
 from paramserver.worker.adapters.run_identity import DATA, RunIdentity, lacks_state
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model, steps_of
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, ParameterServerError
 from paramserver.worker.group import WorkerGroup
 
 log = logging.getLogger("paramserver")

@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from paramserver.errors import FailedPrecondition, Gone, InvalidArgument, NonFinite, NormTooLarge
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.numerics.tables.keys import Distinct
 from paramserver.numerics.types import Flat
@@ -32,7 +33,6 @@ from paramserver.worker.adapters.pytorch.optimizer.state import moments
 from paramserver.worker.adapters.pytorch.optimizer.ungrouped import Ungrouped
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import named_groups
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument, NonFinite, NormTooLarge
 from paramserver.worker.types.tensors import Tensors
 
 

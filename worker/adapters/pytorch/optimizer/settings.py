@@ -12,13 +12,13 @@ from typing import Any
 import torch
 
 from paramserver.common.listing import listed
+from paramserver.errors import InvalidArgument, SpecMismatch
 from paramserver.numerics.optimizers import OptimizerSpec, Replace
 from paramserver.worker.adapters.pytorch.common.connection import once_free
 from paramserver.worker.adapters.pytorch.optimizer.hyperparameters import Hyperparameters
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model
-from paramserver.worker.errors import InvalidArgument, SpecMismatch
 from paramserver.worker.transport.retry import DefaultTimeout
 
 RESTART_TIMEOUT_S = DefaultTimeout(600.0)

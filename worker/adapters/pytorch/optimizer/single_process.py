@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 
+from paramserver.errors import InvalidArgument, ParameterServerError
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.numerics.optimizers import sgd
 from paramserver.worker.adapters.pytorch.common import run_facts
@@ -35,7 +36,6 @@ from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.checkpoint.contents import Checkpoint
 from paramserver.worker.environment import rank_from_environment
-from paramserver.worker.errors import InvalidArgument, ParameterServerError
 from paramserver.worker.group import WorkerGroup
 
 

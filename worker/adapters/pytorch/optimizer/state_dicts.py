@@ -15,12 +15,12 @@ from typing import Any
 
 import torch
 
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.optimizer.originals import Originals
 from paramserver.worker.adapters.pytorch.optimizer.own_optimizers import load_exactly
 from paramserver.worker.adapters.pytorch.optimizer.participant import Participant
 from paramserver.worker.adapters.pytorch.optimizer.state.moments import updates_in, was_used
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 log = logging.getLogger("paramserver")
 

@@ -11,8 +11,8 @@ import torch
 import torch.distributed as dist
 
 from paramserver.common.instances import instances_of
+from paramserver.errors import FailedPrecondition
 from paramserver.worker.adapters.pytorch.optimizer import collectives
-from paramserver.worker.errors import FailedPrecondition
 
 
 class SyncBatchNorms:

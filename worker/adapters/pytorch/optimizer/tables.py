@@ -17,6 +17,7 @@ import numpy as np
 import torch
 
 from paramserver.common.listing import listed
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.optimizers import OptimizerSpec, adam, sgd
 from paramserver.numerics.tables.batches import RowGradients
@@ -31,7 +32,6 @@ from paramserver.worker.adapters.pytorch.optimizer.hyperparameters import Hyperp
 from paramserver.worker.adapters.pytorch.optimizer.padding_rows import store_missing_zero_rows, with_zero_rows
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.checkpoint.table_import import from_export, with_files_opened
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 _SHARED_COUNT = (
     "frozen table {0!r} shares its count of updates with other tables, which affects Adam's bias correction and "

@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from paramserver.errors import FailedPrecondition
 from paramserver.model.spec import Mode
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.worker.adapters.pytorch.optimizer.settings import OptimizerSettings
@@ -21,7 +22,6 @@ from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.cluster.catalogue import Description
-from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.transport.retry import TIMEOUT_S
 
 

@@ -6,12 +6,12 @@ from typing import Any
 
 import torch
 
+from paramserver.errors import InvalidArgument
 from paramserver.model.spec import GRADIENT_CODEC_NAMES, NonFinite
 from paramserver.numerics.types import GradientCodec
 from paramserver.worker.adapters.pytorch.common.process_group import is_distributed
 from paramserver.worker.adapters.pytorch.embedding.modules import tables_in
 from paramserver.worker.adapters.pytorch.optimizer.options import Options
-from paramserver.worker.errors import InvalidArgument
 
 
 def unsupported(what: str, reason: str, hint: str) -> InvalidArgument:

@@ -29,6 +29,8 @@ from typing import Any
 
 import torch
 
+from paramserver.errors import FailedPrecondition, Gone, ParameterServerError
+from paramserver.errors import NonFinite as NonFiniteError
 from paramserver.model.spec import NonFinite, Reduction
 from paramserver.worker.adapters.pytorch.common.process_group import wrappers_around
 from paramserver.worker.adapters.pytorch.optimizer.gradients.all_reduce import AllReduce
@@ -46,8 +48,6 @@ from paramserver.worker.adapters.pytorch.optimizer.weights.weight_shares import 
 from paramserver.worker.adapters.pytorch.optimizer.worker_options import check_options, policy_of, unsupported
 from paramserver.worker.adapters.pytorch.resume.snapshot import Snapshot, placed
 from paramserver.worker.api.model.loop import WorkerSteps
-from paramserver.worker.errors import FailedPrecondition, Gone, ParameterServerError
-from paramserver.worker.errors import NonFinite as NonFiniteError
 from paramserver.worker.types.param_groups import checked_norm
 
 log = logging.getLogger("paramserver")

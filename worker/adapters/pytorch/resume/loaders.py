@@ -22,6 +22,7 @@ import torch.distributed as dist
 from torch.utils.data import DataLoader, IterableDataset
 
 from paramserver.common.checksum import digest
+from paramserver.errors import FailedPrecondition
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.resume.nested import tensors_in
 from paramserver.worker.adapters.pytorch.resume.objects import State, Stateful
@@ -37,7 +38,6 @@ from paramserver.worker.adapters.pytorch.resume.snapshot import digests_of
 from paramserver.worker.adapters.pytorch.resume.sources import Sources, is_askable, is_hugging_face
 from paramserver.worker.adapters.pytorch.resume.values import Encoder, restore
 from paramserver.worker.adapters.pytorch.resume.workers import Workers, intercept, is_torchdata
-from paramserver.worker.errors import FailedPrecondition
 
 log = logging.getLogger("paramserver")
 

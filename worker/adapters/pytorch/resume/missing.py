@@ -7,7 +7,7 @@ import logging
 from collections.abc import Iterator
 from contextvars import ContextVar
 
-from paramserver.worker.errors import FailedPrecondition
+from paramserver.errors import FailedPrecondition
 
 log = logging.getLogger("paramserver")
 

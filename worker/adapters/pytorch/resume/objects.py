@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from paramserver.errors import InvalidArgument
 from paramserver.worker.adapters.pytorch.common.process_group import local_part
 from paramserver.worker.adapters.pytorch.resume import missing
 from paramserver.worker.adapters.pytorch.resume.nested import tensors_in
@@ -27,7 +28,6 @@ from paramserver.worker.adapters.pytorch.resume.values import (
     is_home_made,
     restore,
 )
-from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.group import WorkerGroup
 
 log = logging.getLogger("paramserver")

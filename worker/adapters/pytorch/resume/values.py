@@ -26,11 +26,11 @@ from typing import Any
 import numpy as np
 import torch
 
+from paramserver.errors import InvalidArgument
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.common.process_group import local_part
 from paramserver.worker.adapters.pytorch.resume import missing
 from paramserver.worker.adapters.pytorch.resume.nested import extended
-from paramserver.worker.errors import InvalidArgument
 
 log = logging.getLogger("paramserver")
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.adapters.pytorch.resume.loaders import Pass
 from paramserver.worker.adapters.pytorch.run.job.job import Job
 from paramserver.worker.adapters.pytorch.run.job.milestones import Request
@@ -13,7 +14,6 @@ from paramserver.worker.adapters.pytorch.run.job.options import TIMEOUT_S, separ
 from paramserver.worker.adapters.pytorch.run.loop.leaving import Iterations
 from paramserver.worker.adapters.pytorch.run.loop.progress import Progress
 from paramserver.worker.api.client.client import Client
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 
 class _Sized(Iterator[Any]):

@@ -14,8 +14,8 @@ import importlib
 
 import torch.distributed as dist
 
+from paramserver.errors import FailedPrecondition
 from paramserver.worker.api.model.model import Model, steps_of
-from paramserver.worker.errors import FailedPrecondition
 
 NAME = "paramserver"
 

@@ -18,6 +18,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.optimizer.collectives import NAME, unsupported
 from paramserver.worker.adapters.pytorch.optimizer.collectives.exchange import CollectiveExchange, check_size
@@ -25,7 +26,6 @@ from paramserver.worker.adapters.pytorch.optimizer.settings import RESTART_TIMEO
 from paramserver.worker.api.model import loop
 from paramserver.worker.api.model.steps import ModelSteps
 from paramserver.worker.environment import LAUNCH, NO_SPAWN, rank_from_environment
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 _REDUCTIONS: dict[str, Callable[[Tensor, Tensor], Tensor]] = {
     "SUM": torch.add,

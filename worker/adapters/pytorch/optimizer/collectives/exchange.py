@@ -27,6 +27,12 @@ from typing import Any
 import numpy as np
 import torch
 
+from paramserver.errors import (
+    DeadlineExceeded,
+    FailedPrecondition,
+    InvalidArgument,
+    ParameterServerError,
+)
 from paramserver.numerics.optimizers import sgd
 from paramserver.wire.records import GATHER_BYTES_MAX, STATE_BYTES_MAX
 from paramserver.worker import plain_data
@@ -40,12 +46,6 @@ from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.api.model.steps import ModelSteps
 from paramserver.worker.environment import SESSION
-from paramserver.worker.errors import (
-    DeadlineExceeded,
-    FailedPrecondition,
-    InvalidArgument,
-    ParameterServerError,
-)
 
 BYTES_MAX = 1 << 20
 """The maximum total size of one rank's tensors in one call."""

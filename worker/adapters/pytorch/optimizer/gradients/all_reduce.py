@@ -24,6 +24,14 @@ from typing import Any
 
 import torch
 
+from paramserver.errors import (
+    DeadlineExceeded,
+    FailedPrecondition,
+    Gone,
+    InvalidArgument,
+    NonFinite,
+    SpecMismatch,
+)
 from paramserver.model.companions import means_name
 from paramserver.model.spec import NonFinite as Policy
 from paramserver.model.spec import TensorSpec
@@ -38,14 +46,6 @@ from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.handover import Handover
 from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import (
-    DeadlineExceeded,
-    FailedPrecondition,
-    Gone,
-    InvalidArgument,
-    NonFinite,
-    SpecMismatch,
-)
 
 FLAGS = "paramserver.flags"
 """The name of an extra tensor in the companion, which holds one flag per parameter and a final overflow flag.

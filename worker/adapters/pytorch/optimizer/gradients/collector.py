@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from paramserver.errors import FailedPrecondition, InvalidArgument, NonFinite
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.wire.frames import PushKind
 from paramserver.worker.adapters.pytorch.common import internals, staging
@@ -40,7 +41,6 @@ from paramserver.worker.adapters.pytorch.optimizer.tables import ModuleTables
 from paramserver.worker.api.model.handover import Handover
 from paramserver.worker.api.model.steps import ModelSteps, SelectedWeights
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, NonFinite
 from paramserver.worker.types.tensors import Tensors
 
 CHANGED = (

@@ -15,9 +15,9 @@ from collections.abc import Callable
 from typing import Any
 
 from paramserver.common.conditions import Condition
+from paramserver.errors import FailedPrecondition
 from paramserver.worker.api.model.steps import ModelSteps
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import FailedPrecondition
 
 KEY = "hyperparameters"
 _POLL_S = 0.1

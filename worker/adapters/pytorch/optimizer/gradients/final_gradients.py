@@ -11,6 +11,7 @@ from typing import Any
 
 import torch
 
+from paramserver.errors import FailedPrecondition
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.fingerprint import Fingerprint, differing, fingerprints
 from paramserver.worker.adapters.pytorch.common.process_group import is_offloaded, local_part, sharded_modules
@@ -18,7 +19,6 @@ from paramserver.worker.adapters.pytorch.optimizer.gradients.collector import CH
 from paramserver.worker.adapters.pytorch.optimizer.gradients.uses import GradientUses
 from paramserver.worker.adapters.pytorch.optimizer.state.followers import SecondaryOptimizer
 from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker
-from paramserver.worker.errors import FailedPrecondition
 
 
 class FinalGradients:

@@ -10,11 +10,11 @@ from __future__ import annotations
 import logging
 from typing import Any
 
+from paramserver.errors import FailedPrecondition, NotFound, ResourceExhausted
 from paramserver.model.spec import NonFinite
 from paramserver.numerics.optimizers import Replace
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model
-from paramserver.worker.errors import FailedPrecondition, NotFound, ResourceExhausted
 
 log = logging.getLogger("paramserver")
 

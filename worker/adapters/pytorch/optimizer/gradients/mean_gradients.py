@@ -20,6 +20,7 @@ from typing import Any
 
 import torch
 
+from paramserver.errors import DeadlineExceeded, FailedPrecondition, NonFinite
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.fingerprint import differing
 from paramserver.worker.adapters.pytorch.common.staging import Upload
@@ -27,7 +28,6 @@ from paramserver.worker.adapters.pytorch.optimizer.gradients.collector import Gr
 from paramserver.worker.adapters.pytorch.optimizer.gradients.conflicts import is_conflict
 from paramserver.worker.api.model.handover import Handover
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, NonFinite
 from paramserver.worker.types.tensors import Tensors
 
 log = logging.getLogger("paramserver")

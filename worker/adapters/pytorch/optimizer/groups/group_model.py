@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Iterator
 from typing import Any, NoReturn
 
+from paramserver.errors import FailedPrecondition
 from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.optimizer.state.record_finder import KEY
@@ -18,7 +19,6 @@ from paramserver.worker.api.model.gather import Gathered
 from paramserver.worker.api.model.loop import is_script
 from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.api.model.steps import ModelSteps
-from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.group import WorkerGroup
 
 

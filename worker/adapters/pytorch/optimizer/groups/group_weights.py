@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from paramserver.errors import InvalidArgument
 from paramserver.model.spec import TensorSpec
 from paramserver.numerics.codecs import Codec
 from paramserver.numerics.types import Flat
@@ -28,7 +29,6 @@ from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import
 from paramserver.worker.adapters.pytorch.optimizer.weights.transfer import codec_of, narrows, step_codec
 from paramserver.worker.adapters.shares.share import Share
 from paramserver.worker.adapters.shares.steps import SharedSteps
-from paramserver.worker.errors import InvalidArgument
 
 
 def module_of(tensors: Iterable[tuple[str, torch.Tensor]]) -> torch.nn.Module:

@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
+from paramserver.errors import FailedPrecondition, Gone, InvalidArgument
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.wire.records import Record
@@ -48,7 +49,6 @@ from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.checkpoint.change import reject_ranks
 from paramserver.worker.environment import RANK, RANKS, rank_from_environment
-from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument
 from paramserver.worker.push.gradients import Norms
 from paramserver.worker.push.initial_values import SentByCaller
 

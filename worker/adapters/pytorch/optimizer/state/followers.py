@@ -17,10 +17,10 @@ import logging
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Protocol
 
+from paramserver.errors import FailedPrecondition
 from paramserver.worker.adapters.pytorch.optimizer.state.iterations import Iterations
 from paramserver.worker.adapters.pytorch.optimizer.state.optimizer_state import OptimizerState
 from paramserver.worker.api.model.model import Model
-from paramserver.worker.errors import FailedPrecondition
 
 log = logging.getLogger("paramserver")
 

@@ -23,6 +23,7 @@ from typing import Any
 import torch
 
 from paramserver.common.checksum import digest
+from paramserver.errors import InvalidArgument
 from paramserver.model.spec import Mode
 from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker import plain_data
@@ -35,7 +36,6 @@ from paramserver.worker.adapters.pytorch.resume.nested import leaves, tensors_in
 from paramserver.worker.adapters.pytorch.resume.objects import ObjectState, State
 from paramserver.worker.adapters.pytorch.resume.snapshot import Snapshot, array_bytes, digests_of, placed
 from paramserver.worker.api.model.model import Model
-from paramserver.worker.errors import InvalidArgument
 
 log = logging.getLogger("paramserver")
 

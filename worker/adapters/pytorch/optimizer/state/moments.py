@@ -8,11 +8,11 @@ from typing import Any
 
 import torch
 
+from paramserver.errors import InvalidArgument
 from paramserver.model.layout import Layout
 from paramserver.model.spec import ModelSpec
 from paramserver.worker.adapters.pytorch.common.process_group import is_sharded
 from paramserver.worker.checkpoint.contents import Checkpoint
-from paramserver.worker.errors import InvalidArgument
 
 KEYS = {
     "first_moment": "exp_avg",

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 
+from paramserver.errors import FailedPrecondition
 from paramserver.wire.records import STATE_BYTES_MAX
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.optimizer.state.carried import CarriedGradients
@@ -17,7 +18,6 @@ from paramserver.worker.adapters.pytorch.optimizer.state.tracked_loader import T
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
 from paramserver.worker.adapters.pytorch.resume.loaders import Pass
 from paramserver.worker.adapters.pytorch.resume.objects import ObjectState, State, Stateful
-from paramserver.worker.errors import FailedPrecondition
 
 _FIXED_KEYS = ("params", "param_names")
 

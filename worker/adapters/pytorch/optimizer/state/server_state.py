@@ -8,10 +8,10 @@ from typing import Any
 
 import torch
 
+from paramserver.errors import FailedPrecondition
 from paramserver.worker.adapters.pytorch.common.fingerprint import fingerprint
 from paramserver.worker.adapters.pytorch.common.process_group import local_part
 from paramserver.worker.adapters.pytorch.optimizer.state.moments import KEYS
-from paramserver.worker.errors import FailedPrecondition
 
 _ON_SERVERS = {"step", *KEYS.values()}
 

@@ -20,6 +20,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.common.conditions import Condition
+from paramserver.errors import DeadlineExceeded, FailedPrecondition, Gone, InvalidArgument, NotFound
 from paramserver.model.companions import Companion, store_of
 from paramserver.wire.records import STATE_BYTES_MAX, Record
 from paramserver.worker import plain_data
@@ -31,7 +32,6 @@ from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.api.model.shares import Shares
 from paramserver.worker.checkpoint.shared_state import KEY
 from paramserver.worker.cluster.companions import TENSOR, companions_in, store_spec, stores_in
-from paramserver.worker.errors import DeadlineExceeded, FailedPrecondition, Gone, InvalidArgument, NotFound
 
 log = logging.getLogger("paramserver")
 

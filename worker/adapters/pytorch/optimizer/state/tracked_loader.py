@@ -8,12 +8,12 @@ from typing import Any
 
 import torch
 
+from paramserver.errors import FailedPrecondition
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState, Pass
 from paramserver.worker.adapters.pytorch.resume.objects import State
 from paramserver.worker.adapters.pytorch.resume.records import LoaderRecord
 from paramserver.worker.adapters.pytorch.resume.resizing import resized
 from paramserver.worker.adapters.pytorch.resume.workers import is_torchdata
-from paramserver.worker.errors import FailedPrecondition
 
 log = logging.getLogger("paramserver")
 

@@ -29,6 +29,7 @@ from typing import Any
 import torch
 
 from paramserver.common.checksum import digest
+from paramserver.errors import FailedPrecondition
 from paramserver.wire.records import STATE_BYTES_MAX
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.optimizer import collectives
@@ -50,7 +51,6 @@ from paramserver.worker.adapters.pytorch.resume.random_state import (
 from paramserver.worker.adapters.pytorch.resume.variables import LostVariables
 from paramserver.worker.api.model.model import Model
 from paramserver.worker.concurrency.futures import Future
-from paramserver.worker.errors import FailedPrecondition
 
 log = logging.getLogger("paramserver")
 

@@ -14,11 +14,11 @@ from dataclasses import replace
 import torch
 
 from paramserver.common.checksum import digest
+from paramserver.errors import FailedPrecondition, NotFound
 from paramserver.model.fragments import FROZEN_PREFIX, names_of
 from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.device.arrays import bytes_of
-from paramserver.worker.errors import FailedPrecondition, NotFound
 
 
 def local_names(client: Client, model: str, frozen: Sequence[str], store: bool, timeout: float | None) -> list[str]:

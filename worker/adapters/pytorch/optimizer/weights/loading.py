@@ -18,6 +18,7 @@ import numpy as np
 import numpy.typing as npt
 
 from paramserver.common.checksum import digest
+from paramserver.errors import FailedPrecondition, NotFound
 from paramserver.model.spec import Mode
 from paramserver.wire.records import Record
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
@@ -26,7 +27,6 @@ from paramserver.worker.api.model.gather import gather_once
 from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.checkpoint.contents import STEP_MAX, Checkpoint, initial_scalars
 from paramserver.worker.cluster.catalogue import Description
-from paramserver.worker.errors import FailedPrecondition, NotFound
 
 LOADED = "loaded"
 """The key of a record that the servers store with the model. The record holds the digests of the loaded weights."""

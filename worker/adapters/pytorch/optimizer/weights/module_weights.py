@@ -21,6 +21,7 @@ import numpy.typing as npt
 import torch
 
 from paramserver.common.listing import listed
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.model.spec import TensorSpec
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.module_tensors import DTYPES, ModuleTensors, check_shapes
@@ -29,7 +30,6 @@ from paramserver.worker.adapters.pytorch.common.staging import Upload, to_host
 from paramserver.worker.adapters.pytorch.optimizer.weights.changes import ChangeDetector
 from paramserver.worker.adapters.pytorch.optimizer.weights.frozen import not_stored_error
 from paramserver.worker.device.arrays import check_plain
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.publish.names import WRAPPERS
 
 EXPECTED = "expected a module, or (name, tensor) pairs from net.named_parameters()"

@@ -14,9 +14,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from paramserver.errors import FailedPrecondition
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.run.job.decision import Vote
-from paramserver.worker.errors import FailedPrecondition
 
 log = logging.getLogger("paramserver")
 

@@ -9,12 +9,12 @@ from typing import Any
 
 import torch.distributed as dist
 
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.net.interfaces import GLOO_INTERFACE, address_towards, gloo_settings, host_of
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.environment import SERVERS, rank_from_environment
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 
 _UPLOAD_TIMEOUT = timedelta(days=1)
 """One rank's upload may take far longer than another's. Each rank notices when its own upload stalls."""

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+from paramserver.errors import FailedPrecondition, InvalidArgument, ParameterServerError
 from paramserver.worker.adapters.pytorch.resume import missing
 from paramserver.worker.adapters.pytorch.resume.probe import Probe
 from paramserver.worker.adapters.pytorch.run.job import groups, outcome
@@ -32,7 +33,6 @@ from paramserver.worker.adapters.pytorch.run.store.upload import Draft, Label
 from paramserver.worker.adapters.run_identity import RESUME
 from paramserver.worker.adapters.versions import require
 from paramserver.worker.api.client.client import Client
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument, ParameterServerError
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs.manifest import Manifest, Position
 

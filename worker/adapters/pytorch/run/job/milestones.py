@@ -13,10 +13,10 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
+from paramserver.errors import FailedPrecondition, Gone, InvalidArgument, ParameterServerError, ResourceExhausted
 from paramserver.worker.adapters.pytorch.run.job.ballots import ALONE, SKIPPED, Ballots
 from paramserver.worker.adapters.pytorch.run.job.uploads import BACKOFF, may_pass
 from paramserver.worker.adapters.pytorch.run.store.upload import Destination, Draft, Label
-from paramserver.worker.errors import FailedPrecondition, Gone, InvalidArgument, ParameterServerError, ResourceExhausted
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs.history import BEST, Version
 from paramserver.worker.transport.retry import Backoff

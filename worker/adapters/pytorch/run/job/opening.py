@@ -12,6 +12,7 @@ from collections.abc import Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 
+from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.adapters.pytorch.common.connection import OptimizerClient, once_free
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup
 from paramserver.worker.adapters.pytorch.run.job.options import TIMEOUT_S, Options
@@ -22,7 +23,6 @@ from paramserver.worker.adapters.pytorch.run.store.upload import Destination
 from paramserver.worker.adapters.pytorch.run.store.watch import Watch
 from paramserver.worker.api.client.client import Client, waits_for_opening
 from paramserver.worker.environment import SERVERS, STORAGE
-from paramserver.worker.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs import opening, storage
 from paramserver.worker.publish.runs.reader import FileReader, RunReader

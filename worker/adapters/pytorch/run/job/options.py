@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 from paramserver.common import rehearsal
+from paramserver.errors import InvalidArgument
 from paramserver.model.versions import SEPARATOR
-from paramserver.worker.errors import InvalidArgument
 from paramserver.worker.publish.runs.storage import SERVERS, normalized
 from paramserver.worker.transport.retry import DefaultLimit
 from paramserver.worker.types.spec import check_name

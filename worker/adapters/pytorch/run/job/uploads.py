@@ -8,11 +8,11 @@ import os
 import time
 from dataclasses import replace
 
+from paramserver.errors import InvalidArgument, NotFound, ParameterServerError, RankTaken, ResourceExhausted
 from paramserver.worker.adapters.pytorch.run.job.pacing import Pacer
 from paramserver.worker.adapters.pytorch.run.store.local import LocalCopies
 from paramserver.worker.adapters.pytorch.run.store.upload import Destination, Draft, Upload
 from paramserver.worker.environment import GRACE
-from paramserver.worker.errors import InvalidArgument, NotFound, ParameterServerError, RankTaken, ResourceExhausted
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs.history import KEEP
 from paramserver.worker.transport.retry import Backoff, BackoffOptions

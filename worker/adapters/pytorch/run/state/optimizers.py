@@ -8,9 +8,9 @@ from typing import Any
 
 import torch
 
+from paramserver.errors import InvalidArgument
 from paramserver.worker.adapters.pytorch.common.process_group import local_part
 from paramserver.worker.adapters.pytorch.resume.objects import State, Stateful
-from paramserver.worker.errors import InvalidArgument
 
 
 class OptimizerState(Stateful):

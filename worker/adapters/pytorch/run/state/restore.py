@@ -9,11 +9,11 @@ from typing import Any
 import numpy as np
 import torch
 
+from paramserver.errors import FailedPrecondition
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup, is_sharded, local_part, region
 from paramserver.worker.adapters.pytorch.resume.nested import replace_tensors
 from paramserver.worker.adapters.pytorch.resume.objects import State
 from paramserver.worker.adapters.pytorch.run.state.capture import sharded_dims
-from paramserver.worker.errors import FailedPrecondition
 from paramserver.worker.publish.runs.manifest import StoredTensor, distinct_parts, overlap
 from paramserver.worker.publish.runs.reader import BATCH_BLOCKS, Blobs, RunReader, batches
 

@@ -15,6 +15,7 @@ from typing import Any
 
 import torch
 
+from paramserver.errors import InvalidArgument, SpecMismatch
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup, is_sharded, local_part
 from paramserver.worker.adapters.pytorch.resume import missing, resizing
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState, base_loader
@@ -30,7 +31,6 @@ from paramserver.worker.adapters.pytorch.run.state.modules import ModuleState, c
 from paramserver.worker.adapters.pytorch.run.state.optimizers import OptimizerState
 from paramserver.worker.adapters.pytorch.run.state.repetition import EpochOrigin, held, released
 from paramserver.worker.adapters.pytorch.run.state.restore import StoredState, TensorPlan
-from paramserver.worker.errors import InvalidArgument, SpecMismatch
 
 log = logging.getLogger("paramserver")
 

@@ -15,10 +15,10 @@ import numpy as np
 import torch
 
 from paramserver.common.checksum import digest
+from paramserver.errors import CheckpointError, InvalidArgument, ParameterServerError
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.run.store.file import EXTRA, FORMAT, SUFFIXES, flat, outline
 from paramserver.worker.device.arrays import bytes_of
-from paramserver.worker.errors import CheckpointError, InvalidArgument, ParameterServerError
 from paramserver.worker.publish.contents import Bytes
 from paramserver.worker.publish.runs.manifest import PRIVATE, Manifest, SeparatedDivision, StoredTensor, unframed
 from paramserver.worker.publish.runs.reader import Blobs, RunReader

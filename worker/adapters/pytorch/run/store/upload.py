@@ -10,11 +10,11 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple
 
+from paramserver.errors import Closed, DeadlineExceeded, FailedPrecondition, RankTaken
 from paramserver.worker.adapters.pytorch.run.state.capture import Captured
 from paramserver.worker.adapters.pytorch.run.store.slots import leave_note
 from paramserver.worker.adapters.pytorch.run.store.watch import STALL_S, Watch
 from paramserver.worker.environment import FINAL_NOTE
-from paramserver.worker.errors import Closed, DeadlineExceeded, FailedPrecondition, RankTaken
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs.history import Version
 from paramserver.worker.publish.runs.manifest import Manifest

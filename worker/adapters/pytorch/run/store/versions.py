@@ -11,11 +11,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from paramserver.errors import CheckpointError, FailedPrecondition
 from paramserver.worker.adapters.pytorch.common.connection import OptimizerClient, once_free
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.checkpoint.save import Saved
 from paramserver.worker.environment import SERVERS
-from paramserver.worker.errors import CheckpointError, FailedPrecondition
 from paramserver.worker.publish.runs import opening
 from paramserver.worker.publish.runs.history import Version
 from paramserver.worker.publish.runs.lists import default_storage

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from concurrent.futures import Future, wait
 from typing import TypeVar
 
-from paramserver.worker.errors import DeadlineExceeded
+from paramserver.errors import DeadlineExceeded
 from paramserver.worker.group import WorkerGroup
 
 log = logging.getLogger("paramserver")
