@@ -85,7 +85,7 @@ def test_guide_code_fragments_run(page: str, steps: int, cluster: Cluster) -> No
 
 @pytest.mark.parametrize("name", ["accumulate", "asyncio", "cupy", "numpy"])
 def test_example_without_arguments_prints_usage(name: str) -> None:
-    example = [sys.executable, str(ROOT / f"examples/embed_{name}.py")]
+    example = [sys.executable, str(ROOT / f"examples/custom_loops/embed_{name}.py")]
     result = subprocess.run(example, env=environment(), capture_output=True, text=True)
     assert f"python examples/custom_loops/embed_{name}.py {DOCUMENTED}" in result.stderr
     assert "Traceback" not in result.stderr
@@ -95,7 +95,7 @@ def test_numpy_example_converges_identically_on_two_ranks(cluster: Cluster, tmp_
     """Two processes run embed_numpy.py. Both print the same digest and a bias close to 1."""
     ranks = [
         subprocess.Popen(
-            [sys.executable, str(ROOT / "examples/embed_numpy.py"), cluster.endpoints, str(rank), "90"],
+            [sys.executable, str(ROOT / "examples/custom_loops/embed_numpy.py"), cluster.endpoints, str(rank), "90"],
             cwd=tmp_path,
             env=environment(),
             stdout=subprocess.PIPE,
@@ -118,7 +118,7 @@ def test_numpy_example_converges_identically_on_two_ranks(cluster: Cluster, tmp_
 
 
 def launched(servers: str, model: str, gate: StepGate | None = None) -> subprocess.Popen[str]:
-    example = [sys.executable, str(ROOT / "examples/embed_launch.py")]
+    example = [sys.executable, str(ROOT / "examples/custom_loops/embed_launch.py")]
     words = ["launch", "-n", "2", "--servers", servers, "--", *(gate.command(example) if gate else example)]
     return subprocess.Popen(
         [sys.executable, "-m", "paramserver", *words, str(LAUNCHED_STEPS), model],
@@ -179,7 +179,7 @@ def test_launch_example_is_bit_identical_after_worker_kill(cluster: Cluster, tmp
 @pytest.mark.rotating(1)
 def test_finished_example_explains_how_to_start_over(name: str, words: str, cluster: Cluster, tmp_path: Path) -> None:
     """A second run has nothing to train and prints a delete command. After that command, the example trains again."""
-    command = [sys.executable, str(ROOT / "examples" / name), cluster.endpoints]
+    command = [sys.executable, str(ROOT / "examples/custom_loops" / name), cluster.endpoints]
 
     def run(*command: str) -> subprocess.CompletedProcess[str]:
         result = subprocess.run(command, cwd=tmp_path, env=environment(), capture_output=True, text=True)
@@ -223,7 +223,9 @@ def listed_rounds(cluster: Cluster) -> str:
 def test_diloco_example_replays_bit_identically_after_member_kill(cluster: Cluster, tmp_path: Path) -> None:
     """One of two members is killed. Replaying the listed rounds offline gives the same result (E7 listed-rounds)."""
     # Extend the grace period. Otherwise a stalled member could miss all of these few rounds.
-    text, changed = re.subn(r"grace=[\d.]+", "grace=10.0", (ROOT / "examples/diloco_numpy.py").read_text())
+    text, changed = re.subn(
+        r"grace=[\d.]+", "grace=10.0", (ROOT / "examples/elastic_training/diloco_numpy.py").read_text()
+    )
     assert changed == 1
     (tmp_path / "diloco_numpy.py").write_text(text)
     script = [sys.executable, str(tmp_path / "diloco_numpy.py"), cluster.endpoints]
@@ -257,7 +259,13 @@ def test_diloco_example_replays_bit_identically_after_member_kill(cluster: Clust
 @pytest.mark.timeout(120)
 def test_rollouts_example_runs_and_resumes(cluster: Cluster, tmp_path: Path) -> None:
     """The example runs for 12 versions and then resumes for 3. Each run reports the lag of every batch."""
-    script = [sys.executable, str(ROOT / "examples/rollouts.py"), cluster.endpoints, "--rollouts", "2"]
+    script = [
+        sys.executable,
+        str(ROOT / "examples/reinforcement_learning/rollouts.py"),
+        cluster.endpoints,
+        "--rollouts",
+        "2",
+    ]
     for versions, line in ((12, "version 10: "), (3, "")):
         result = subprocess.run(
             [*script, "--versions", str(versions)],
@@ -277,7 +285,7 @@ def test_rollouts_example_replaces_dead_worker() -> None:
     """A mock rollout worker's pipe closes. The example starts exactly one replacement and reads from it."""
     ends: list[Any] = []
 
-    class Rollouts(runpy.run_path(str(ROOT / "examples/rollouts.py"))["Rollouts"]):  # type: ignore[misc]
+    class Rollouts(runpy.run_path(str(ROOT / "examples/reinforcement_learning/rollouts.py"))["Rollouts"]):  # type: ignore[misc]
         def add(self) -> None:
             ours, theirs = multiprocessing.Pipe(duplex=False)
             self.running[ours] = None
@@ -299,5 +307,5 @@ def test_rollouts_example_rejects_plot_without_matplotlib(
     monkeypatch.setattr("importlib.util.find_spec", lambda _name: None)
     monkeypatch.setattr(sys, "argv", ["rollouts.py", "nowhere", "--plot", "rollouts.png"])
     with pytest.raises(SystemExit):
-        runpy.run_path(str(ROOT / "examples/rollouts.py"), run_name="__main__")
+        runpy.run_path(str(ROOT / "examples/reinforcement_learning/rollouts.py"), run_name="__main__")
     assert "--plot needs matplotlib" in capsys.readouterr().err

@@ -71,7 +71,7 @@ def test_a_killed_script_of_the_gpu_guide_resumes(servers, number, tmp_path):
 @pytest.mark.parametrize("name", ["accumulate", "asyncio", pytest.param("cupy", marks=pytest.mark.cupy), "numpy"])
 def test_a_killed_example_resumes(servers, name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    text, rank = (ROOT / f"examples/embed_{name}.py").read_text(), ["0"] * (name == "numpy")
+    text, rank = (ROOT / f"examples/custom_loops/embed_{name}.py").read_text(), ["0"] * (name == "numpy")
     (tmp_path / "train.py").write_text(text.replace("ranks=RANKS", "ranks=1") if rank else text)
     restarted, undisturbed = restarted_and_undisturbed(servers, "train.py", servers, *rank)
     assert restarted == undisturbed != {}

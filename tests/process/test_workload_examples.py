@@ -28,7 +28,7 @@ def cluster():
 def run(cluster, tmp_path):
     def run(name, workers, progress, *arguments, kill_worker=False):
         """Return the named numbers of the result, and the output."""
-        script = shutil.copy(EXAMPLES / f"{name}.py", tmp_path)
+        script = shutil.copy(next(EXAMPLES.glob(f"*/{name}.py")), tmp_path)
         command = [sys.executable, "-m", "paramserver", "launch", "-n", str(workers), "--servers", cluster.endpoints]
         command += ["--", "env", "-C", str(tmp_path), sys.executable, script, *arguments]
         job = cluster.start_child(name, command, {"PYTHONPATH": str(EXAMPLES.parent), "OMP_NUM_THREADS": "1"})

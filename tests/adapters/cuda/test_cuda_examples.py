@@ -31,7 +31,7 @@ def last_local_rank(monkeypatch):
 def devices_of(example, monkeypatch, *arguments):
     monkeypatch.setattr(sys, "argv", [example, *arguments])
     with pytest.raises(Reached) as reached:
-        runpy.run_path(str(ROOT / "examples" / example), run_name="__main__")
+        runpy.run_path(str(next(ROOT.glob(f"examples/*/{example}"))), run_name="__main__")
     return reached.value.args[0]
 
 
@@ -64,6 +64,6 @@ def test_the_guide_moves_the_module_to_the_gpu_of_the_rank(monkeypatch):
 
 def test_keras_creates_its_variables_on_the_gpu_of_the_rank(monkeypatch):
     monkeypatch.setenv("KERAS_BACKEND", "torch")
-    example = runpy.run_path(str(ROOT / "examples/keras_cnn.py"))
+    example = runpy.run_path(str(ROOT / "examples/elastic_training/keras_cnn.py"))
     example["select_device"]()
     assert example["keras"].Variable([1.0]).value.device == torch.device("cuda", LAST)

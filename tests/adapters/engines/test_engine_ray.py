@@ -50,7 +50,7 @@ def sockets() -> Iterator[str]:
 
 def start(cluster: Cluster, folder: Path, sockets: str, name: str) -> Child:
     isolation.require("Ray")  # `make test-engines` runs pytest, and thus the servers, in a network namespace.
-    words = [sys.executable, "-c", LOCAL_RAY_SCRIPT, sockets, str(ROOT / "examples" / "ray_train.py")]
+    words = [sys.executable, "-c", LOCAL_RAY_SCRIPT, sockets, str(ROOT / "examples/custom_loops/ray_train.py")]
     words += ["--servers", cluster.endpoints, "--workers", str(WORKERS), "--steps", str(STEPS), "--name", name]
     quiet = {"RAY_USAGE_STATS_ENABLED": "0", "RAY_DEDUP_LOGS": "0", "PYTHONPATH": os.environ.get("PYTHONPATH", "")}
     child = Child(name, [*words, "--session-dir", str(folder)], folder / f"{name}.log", environment=quiet)

@@ -35,7 +35,12 @@ def test_torchrun_restarts_workers_and_nothing_is_lost(tmp_path: Path) -> None:
     def run(cluster: Cluster, name: str, *, kill: bool) -> set[str]:
         words = [sys.executable, "-m", "torch.distributed.run", "--nnodes", "1", "--nproc-per-node", "2"]
         words += ["--rdzv-backend", "c10d", "--rdzv-endpoint", "127.0.0.1:0", "--local-addr", "127.0.0.1"]
-        words += ["--max-restarts", "3", str(tmp_path / "train.py"), str(ROOT / "examples" / "embed_torch.py")]
+        words += [
+            "--max-restarts",
+            "3",
+            str(tmp_path / "train.py"),
+            str(ROOT / "examples/pytorch_training/embed_torch.py"),
+        ]
         variables = {"PARAMSERVER_SERVERS": cluster.endpoints, "PYTHONPATH": os.environ.get("PYTHONPATH", "")}
         job = Child(name, [*words, str(STEPS), name], tmp_path / f"{name}.log", environment=variables)
         job.start()

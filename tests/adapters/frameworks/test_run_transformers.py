@@ -28,7 +28,7 @@ from tests.adapters.frameworks.grammar.cases import patient
 from tests.adapters.torch.processes import Processes
 from tests.adapters.torch.runs import Augmented, Crash, Net, digest
 
-EXAMPLE = Path(__file__).parents[3] / "examples/finetune_ddp.py"
+EXAMPLE = Path(__file__).parents[3] / "examples/pytorch_training/finetune_ddp.py"
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning", "ignore::FutureWarning")
 

@@ -225,7 +225,7 @@ class Collectives(transformers.TrainerCallback):
 def train_all(directory, system):
     sys.argv[1:] = ["--model", str(directory / "tiny"), "--steps", "4", *["--ddp"] * (system == "ddp")]
     sys.argv += ["--output", str(directory / f"example-{system}")]
-    runpy.run_path(str(ROOT / "examples/sft_lora.py"), run_name="__main__")
+    runpy.run_path(str(ROOT / "examples/pytorch_training/sft_lora.py"), run_name="__main__")
     for make in (dpo, own):
         trainer = make(unchanged if system == "ddp" else fault_tolerant, directory / f"{make.__name__}-{system}")
         trainer.train()

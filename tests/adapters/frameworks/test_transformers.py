@@ -268,9 +268,9 @@ def kill_and_run_the_example(directory: Path) -> None:
         train_and_report(make(directory / run, dropout=0.1, given=settings, **options), directory, run)
     sys.argv[1:] = ["--model", str(directory / "tiny"), "--output", str(directory / "tuned")]
     sys.argv += ["--steps", "3", "--length", "16"]
-    runpy.run_path(str(ROOT / "examples/finetune_gpt2.py"), run_name="__main__")
+    runpy.run_path(str(ROOT / "examples/pytorch_training/finetune_gpt2.py"), run_name="__main__")
     sys.argv += ["--lora", "--output", str(directory / "adapters")]
-    runpy.run_path(str(ROOT / "examples/finetune_gpt2.py"), run_name="__main__")
+    runpy.run_path(str(ROOT / "examples/pytorch_training/finetune_gpt2.py"), run_name="__main__")
 
 
 @pytest.mark.rotating(1, among="killed trainers")

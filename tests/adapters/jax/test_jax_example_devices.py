@@ -12,7 +12,7 @@ from paramserver.lab.cluster import Cluster
 EXAMPLES = Path(__file__).parents[3] / "examples"
 SCRIPT = """
 import runpy, sys, jax
-used, loop = set(), runpy.run_path(f"{sys.argv[1]}/embed_jax.py")["main"]
+used, loop = set(), runpy.run_path(f"{sys.argv[1]}/custom_loops/embed_jax.py")["main"]
 batch = loop.__globals__["batch"]
 
 def note_devices():
@@ -23,7 +23,7 @@ loop(2, "devices")
 print("JAX", used)
 
 jax.config.update("jax_default_device", None)
-example = runpy.run_path(f"{sys.argv[1]}/keras_cnn.py")
+example = runpy.run_path(f"{sys.argv[1]}/elastic_training/keras_cnn.py")
 example["select_device"]()
 print("Keras", {device.id for weight in example["network"]().weights for device in weight.value.devices()})
 """

@@ -166,11 +166,20 @@ def test_training_is_bit_identical_when_a_server_is_killed(cluster: Cluster) -> 
         assert np.array_equal(leaf, expected_leaf)
 
 
-# --- examples/embed_jax.py
+# --- examples/custom_loops/embed_jax.py
 
 
 def launch_example(servers: str, model: str) -> subprocess.Popen[str]:
-    args = ["launch", "-n", "2", "--servers", servers, "--", sys.executable, str(ROOT / "examples/embed_jax.py")]
+    args = [
+        "launch",
+        "-n",
+        "2",
+        "--servers",
+        servers,
+        "--",
+        sys.executable,
+        str(ROOT / "examples/custom_loops/embed_jax.py"),
+    ]
     return subprocess.Popen(
         [sys.executable, "-m", "paramserver", *args, str(EXAMPLE_STEPS), model],
         env={**os.environ, "PYTHONPATH": str(ROOT)},

@@ -1,4 +1,4 @@
-"""`examples/keras_cnn.py` under `paramserver launch`, with a data file in the format of MNIST."""
+"""`examples/elastic_training/keras_cnn.py` under `paramserver launch`, with a data file in the format of MNIST."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from paramserver.processes.child import completed
 from tests.adapters.forked.python import python
 
-EXAMPLE = str(Path(__file__).parents[3] / "examples/keras_cnn.py")
+EXAMPLE = str(Path(__file__).parents[3] / "examples/elastic_training/keras_cnn.py")
 WAIT_S = 240.0
 pytestmark = [pytest.mark.long] * (os.environ.get("KERAS_BACKEND") == "torch")  # CI runs it on JAX.
 

@@ -1,4 +1,4 @@
-"""examples/dlrm.py: the files that it reads, its agreement with TorchRec, its recovery and its predictions."""
+"""examples/embedding_tables/dlrm.py: the files that it reads, its agreement with TorchRec, its recovery and its predictions."""
 
 import http.client
 import json
@@ -17,7 +17,7 @@ from tests.adapters.devices import DEVICE
 from tests.adapters.forked.python import python
 from tests.adapters.loop_warnings import loop_warnings
 
-EXAMPLE = str(Path(__file__).parents[3] / "examples" / "dlrm.py")
+EXAMPLE = str(Path(__file__).parents[3] / "examples/embedding_tables/dlrm.py")
 SMALL = ("--rows", "500", "--batch-size", "128", "--steps", "20")
 LINE = "\t".join(["1", "-2", "", *["7"] * 11, "ffffffff", "", *["0000000a"] * 24])
 # Each rank trains one model without faults, and then a second model. There, rank 1 stops in step 10 to be killed.

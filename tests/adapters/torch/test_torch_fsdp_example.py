@@ -1,4 +1,4 @@
-"""`examples/diloco_fsdp.py` under `torchrun`, as its docstring describes."""
+"""`examples/elastic_training/diloco_fsdp.py` under `torchrun`, as its docstring describes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from paramserver.lab.cluster import Cluster
 from paramserver.processes.child import completed
 from tests.adapters.forked.python import python
 
-EXAMPLE = str(Path(__file__).parents[3] / "examples/diloco_fsdp.py")
+EXAMPLE = str(Path(__file__).parents[3] / "examples/elastic_training/diloco_fsdp.py")
 TORCHRUN = [python(), "-m", "torch.distributed.run", "--rdzv-backend=c10d", "--rdzv-endpoint=127.0.0.1:0"]
 WAIT_S = 240.0
 SYNC_EVERY = 10

@@ -1,4 +1,4 @@
-"""examples/recommender.py: the files that it reads, and a run that serves recommendations."""
+"""examples/embedding_tables/recommender.py: the files that it reads, and a run that serves recommendations."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.adapters.loop_warnings import loop_warnings
 
 pytestmark = pytest.mark.replicated
 
-EXAMPLE = Path(__file__).parents[3] / "examples" / "recommender.py"
+EXAMPLE = Path(__file__).parents[3] / "examples/embedding_tables/recommender.py"
 RATINGS = [(str(user), str(10 * user), user / 2) for user in range(1, 7)]
 
 

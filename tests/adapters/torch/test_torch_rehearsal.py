@@ -66,7 +66,7 @@ def test_rehearsal_rejects_a_script_that_connects_to_other_servers(one_server, t
 
 
 def test_the_command_passes_an_example(capfd):
-    assert main(["rehearse", "--steps", "4", "--", python(), str(EXAMPLES / "embed_torch.py")]) == 0
+    assert main(["rehearse", "--steps", "4", "--", python(), str(EXAMPLES / "pytorch_training/embed_torch.py")]) == 0
     out, err = capfd.readouterr()
     assert "kills at steps 2, 3\nThe runs agree up to step 4" in out
     assert "writes its usual" in err
@@ -79,7 +79,7 @@ def test_rehearsal_detects_untracked_state(one_server, monkeypatch, capsys, capl
 
     The script runs in this process, so that PyTorch loads only once.
     """
-    source = (EXAMPLES / "nanogpt_muon.py").read_text()
+    source = (EXAMPLES / "pytorch_training/nanogpt_muon.py").read_text()
     for old, new in {**TINY_MODEL, **OMISSIONS[expected], **PORTS[port]}.items():
         assert old in source
         source = source.replace(old, new)

@@ -290,7 +290,7 @@ def test_the_example_ends_with_the_same_weights_after_kills(servers, tmp_path):
     """The nanoGPT example is killed three times. Every printed digest equals the fault-free digest."""
     (tmp_path / "killing.py").write_text(KILLING)
     args = ("--servers", servers, "-n", 2, "--", python(), "killing.py")
-    with Launcher(tmp_path, *args, EXAMPLE=str(Path(ROOT, "examples/nanogpt_muon.py"))) as launcher:
+    with Launcher(tmp_path, *args, EXAMPLE=str(Path(ROOT, "examples/pytorch_training/nanogpt_muon.py"))) as launcher:
         assert launcher.wait() == 0
         digests = re.findall(r"digest (\w+)", launcher.output)
         assert (len(list(tmp_path.glob("killed-*"))), len(digests), len(set(digests))) == (3, 7, 1)

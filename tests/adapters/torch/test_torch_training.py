@@ -235,11 +235,20 @@ def test_compiled_network_trains_with_forked_loader_workers(cluster: Cluster) ->
         assert optimizer.model.step == 8
 
 
-# --- examples/embed_torch.py under SIGKILL
+# --- examples/pytorch_training/embed_torch.py under SIGKILL
 
 
 def launch_example(servers: str, name: str) -> subprocess.Popen[str]:
-    args = ["launch", "-n", "2", "--servers", servers, "--", python(), str(ROOT / "examples/embed_torch.py")]
+    args = [
+        "launch",
+        "-n",
+        "2",
+        "--servers",
+        servers,
+        "--",
+        python(),
+        str(ROOT / "examples/pytorch_training/embed_torch.py"),
+    ]
     return subprocess.Popen(
         [sys.executable, "-m", "paramserver", *args, str(LAUNCHED_STEPS), name],
         env={**os.environ, "PYTHONPATH": str(ROOT)},

@@ -64,7 +64,7 @@ def test_an_embedding_table_trains_like_pytorchs(servers):
 
 
 def test_the_diloco_example_runs(servers):
-    script = Path(__file__).parents[3] / "examples/diloco_torch.py"
+    script = Path(__file__).parents[3] / "examples/elastic_training/diloco_torch.py"
     command = [*PARAMSERVER, "launch", "-n", "2", "--max-restarts", "0", "--", sys.executable, script, "2"]
     result = subprocess.run(command, env=os.environ | {"PARAMSERVER_SERVERS": servers}, capture_output=True, text=True)
     assert (result.returncode, "loss" in result.stdout) == (0, True), result.stderr

@@ -116,7 +116,7 @@ def test_reader_round_trips_output_of_the_csv_module(tmp_path, separator):
 
 def test_statistics_example_reads_columns_by_name(tmp_path):
     """The MapReduce example accepts a column alias, and exits with the reader's error if a column is missing."""
-    example = runpy.run_path(str(Path(__file__).parents[4] / "examples" / "mapreduce_stats.py"))["read"]
+    example = runpy.run_path(str(Path(__file__).parents[4] / "examples/embedding_tables/mapreduce_stats.py"))["read"]
     (path := tmp_path / "a.csv").write_text(";sku;value\n0;7;1250.0\n")
     assert example(path, {"item": "sku"}, None).tolist() == [[7, 1250]]
     with pytest.raises(SystemExit, match="no header names a column for item"):

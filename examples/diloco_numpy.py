@@ -1,1 +1,0 @@
-elastic_training/diloco_numpy.py

@@ -1,1 +1,0 @@
-custom_loops/embed_accumulate.py

@@ -1,1 +1,0 @@
-pytorch_training/embed_torch.py

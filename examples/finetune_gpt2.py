@@ -1,1 +1,0 @@
-pytorch_training/finetune_gpt2.py

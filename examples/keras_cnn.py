@@ -1,1 +1,0 @@
-elastic_training/keras_cnn.py

@@ -1,1 +1,0 @@
-reinforcement_learning/maddpg.py

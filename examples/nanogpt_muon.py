@@ -1,1 +1,0 @@
-pytorch_training/nanogpt_muon.py

@@ -1,1 +1,0 @@
-custom_loops/ray_train.py

@@ -1,1 +1,0 @@
-embedding_tables/recommender.py

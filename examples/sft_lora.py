@@ -1,1 +1,0 @@
-pytorch_training/sft_lora.py
