@@ -1,7 +1,7 @@
 """Runs the blocking calls of a data connection (lane) on two threads, so that an event loop can use the lane.
 
 Workers use `LaneThreads` for all their lanes. A server uses it for its first lanes and polls the others
-(`paramserver.server.rpc.lane_pool`). The threads pass frames by reference and never copy a payload.
+(`paramserver.server.lanes.pool`). The threads pass frames by reference and never copy a payload.
 """
 
 from __future__ import annotations

@@ -8,6 +8,7 @@ Start with these modules, from the outside in:
     hosting.py    creates and deletes this node's replicas
     features.py   decides which features a cluster of mixed versions may use
 
-The packages are `rpc` (services), `catalogue` (the metadata group), `shard` (data groups), `security`, `observe`
-(status and metrics) and `fault_injection`.
+The packages are `rpc` (services), `lanes` (data connections), `reads`, `peers` (calls between nodes), `calls` (what all
+calls share), `catalogue` (the metadata group), `shard` (data groups), `membership`, `security`, `observe` (status and
+metrics) and `fault_injection`.
 """

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 
 from paramserver.consensus.transport.grpc.introduction import Introductions
 from paramserver.server.config import NodeConfig
-from paramserver.server.rpc.groups import Groups
+from paramserver.server.peers.groups import Groups
 
 
 class Alarms:

@@ -18,6 +18,9 @@ from paramserver.consensus.runtime import NodeRuntime
 from paramserver.consensus.runtime.interface import GroupListener, Outcome, Refused, StateMachine, WorkerThreads
 from paramserver.consensus.runtime.threads.mailbox import PostLetter
 from paramserver.net.access import Access, access_in
+from paramserver.server.calls.admission import OverloadPolicy, Quota
+from paramserver.server.calls.handlers import Context, MethodHandlers
+from paramserver.server.calls.limits import Limits
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, read_terms, token_digest
 from paramserver.server.catalogue.commands import UrgentCommand, decode
 from paramserver.server.catalogue.leader import CatalogueLeader
@@ -28,35 +31,32 @@ from paramserver.server.catalogue.placement.replica_moves import TARGET_PATIENCE
 from paramserver.server.catalogue.state import AccessToken, NodeRecord, TokenRole
 from paramserver.server.features import OWNERS
 from paramserver.server.hosting import HostedDirectory, Hosting, Peers
+from paramserver.server.lanes.listener import LaneListener
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import Load
+from paramserver.server.peers.execute import Executor, InternalService
+from paramserver.server.peers.groups import Groups, propose
+from paramserver.server.peers.node_client import WAITING, GrpcNodeClient
+from paramserver.server.peers.orders import Orders
+from paramserver.server.peers.relay import Relay
+from paramserver.server.peers.unary_client import UnaryClient
+from paramserver.server.reads.by_name.direct import DirectRows
+from paramserver.server.reads.by_name.models import Names
+from paramserver.server.reads.by_name.probes import Probes
+from paramserver.server.reads.by_name.replicas import Replicas
+from paramserver.server.reads.by_name.routing import Router
+from paramserver.server.reads.freshness import Freshness
+from paramserver.server.reads.pull import PullService
 from paramserver.server.rpc.admin import AdminService, ServerInfo, StatusSources
-from paramserver.server.rpc.admission import OverloadPolicy, Quota
 from paramserver.server.rpc.backup import BackupService
-from paramserver.server.rpc.calls import Context, MethodHandlers
 from paramserver.server.rpc.catalogue import CatalogueService
 from paramserver.server.rpc.data import DataService
-from paramserver.server.rpc.execute import Executor, InternalService
-from paramserver.server.rpc.freshness import Freshness
-from paramserver.server.rpc.groups import Groups, propose
 from paramserver.server.rpc.joining import Charter, JoinService
-from paramserver.server.rpc.lane_server import LaneListener
-from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.locks import LocksService
-from paramserver.server.rpc.node_client import WAITING, GrpcNodeClient
-from paramserver.server.rpc.orders import Orders
-from paramserver.server.rpc.pull import PullService
-from paramserver.server.rpc.reader.direct import DirectRows
-from paramserver.server.rpc.reader.models import Names
-from paramserver.server.rpc.reader.probes import Probes
-from paramserver.server.rpc.reader.replicas import Replicas
-from paramserver.server.rpc.reader.routing import Router
-from paramserver.server.rpc.reader.service import ReaderService
-from paramserver.server.rpc.relay import Relay
+from paramserver.server.rpc.reader import ReaderService
 from paramserver.server.rpc.reshape import ReshapeService
 from paramserver.server.rpc.stream_capacity import StreamCapacity
 from paramserver.server.rpc.tokens import TokensService
-from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.rpc.unrecorded_owners import UnrecordedOwners
 from paramserver.server.rpc.watch import LeadershipBoard, LeadershipListener, WatchService
 from paramserver.server.security.clock import ClusterClock

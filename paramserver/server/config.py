@@ -20,8 +20,8 @@ from paramserver.consensus.storage.options import WalOptions
 from paramserver.net.tls import Tls
 from paramserver.net.zones import zone_problems
 from paramserver.server import defaults
+from paramserver.server.calls.limits import Limits
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, GROUPS_MAX, NODES_MAX
-from paramserver.server.rpc.limits import Limits
 from paramserver.server.shard.options import LeaderOptions
 
 LEASE_MS_MIN, LEASE_MS_MAX = 1_000, 3_600_000

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable
 
 from paramserver.consensus.descriptors import RESERVE, limit, raise_limit
-from paramserver.server.rpc.connections import Connection, connections, sever
+from paramserver.server.calls.connections import Connection, connections, sever
 
 log = logging.getLogger("paramserver")
 

@@ -21,12 +21,12 @@ from paramserver.consensus.core.interface import Configuration, GroupId, NodeId,
 from paramserver.consensus.runtime import NodeRuntime
 from paramserver.consensus.runtime.interface import CreateOutcome, DeleteOutcome, GroupListener, Refused, StateMachine
 from paramserver.consensus.storage.errors import StorageFailed, StorageFull
+from paramserver.server.calls.futures import result_of
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.placement.facts import ClusterFacts
 from paramserver.server.catalogue.placement.records import GroupMembers
 from paramserver.server.catalogue.state import AccessToken, NodeRecord, NodeState
-from paramserver.server.rpc.futures import result_of
-from paramserver.server.rpc.groups import Groups, Hosted
+from paramserver.server.peers.groups import Groups, Hosted
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import read
 

@@ -14,8 +14,8 @@ import logging
 from collections import Counter
 from collections.abc import Callable
 
+from paramserver.server.calls.connections import Connection, connections, descriptors, sever
 from paramserver.server.observe.counters import Counters
-from paramserver.server.rpc.connections import Connection, connections, descriptors, sever
 
 log = logging.getLogger("paramserver")
 

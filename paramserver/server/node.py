@@ -38,6 +38,11 @@ from paramserver.net.channels import open_async_channel
 from paramserver.net.identity import checker
 from paramserver.server import assembly, file_limit, memory, supervisor
 from paramserver.server.alarms import Alarms
+from paramserver.server.calls.admission import Admission
+from paramserver.server.calls.connections import Connection
+from paramserver.server.calls.handlers import MethodHandlers
+from paramserver.server.calls.limits import Limits
+from paramserver.server.calls.service_table import ServiceTable
 from paramserver.server.catalogue.bootstrap import data_groups, layout
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.config import REPLICATED, NodeConfig
@@ -47,6 +52,7 @@ from paramserver.server.features import announcement
 from paramserver.server.graceful_stop import hand_over, until_stopped
 from paramserver.server.idle_connections import IdleConnections
 from paramserver.server.known_answers import check_arithmetic, known_answers
+from paramserver.server.lanes.listener import LaneListener
 from paramserver.server.membership.application import Surroundings
 from paramserver.server.membership.member import Member
 from paramserver.server.observe.alarm_history import AlarmHistory, about_maintenance
@@ -62,18 +68,12 @@ from paramserver.server.observe.readiness import Readiness
 from paramserver.server.observe.resource_usage import ResourceUsage
 from paramserver.server.observe.steps import StepFigures
 from paramserver.server.observe.watchers import Watchers
+from paramserver.server.peers.unary_client import UnaryClient
 from paramserver.server.preemption import follow_load
 from paramserver.server.recovery import RecoveryMeter
 from paramserver.server.rpc.admin import ServerInfo, StatusSources
-from paramserver.server.rpc.admission import Admission
-from paramserver.server.rpc.calls import MethodHandlers
-from paramserver.server.rpc.connections import Connection
 from paramserver.server.rpc.health import HealthService
-from paramserver.server.rpc.lane_server import LaneListener
-from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.reflection import reflection_handlers
-from paramserver.server.rpc.service_table import ServiceTable
-from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.security import expiry
 from paramserver.server.security.sockets import SocketSecurity
 from paramserver.server.security.tokens import Tokens

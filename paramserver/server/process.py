@@ -28,6 +28,7 @@ from paramserver.net import tls
 from paramserver.net.same_user import VARIABLE, SameUser
 from paramserver.numerics import kernels
 from paramserver.server import file_limit, listening
+from paramserver.server.calls.service_table import ServiceTable
 from paramserver.server.config import NodeConfig
 from paramserver.server.disk import Disk, UnusableDirectory, filesystem_for
 from paramserver.server.fault_injection.control import Injection
@@ -35,7 +36,6 @@ from paramserver.server.growth import Growth
 from paramserver.server.membership.set_aside import Excluded
 from paramserver.server.node import Node
 from paramserver.server.recovery import RecoveryMeter
-from paramserver.server.rpc.service_table import ServiceTable
 from paramserver.server.security import handshakes
 from paramserver.server.security.credentials import credentials
 from paramserver.server.security.gate import Gate

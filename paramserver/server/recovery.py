@@ -9,7 +9,7 @@ import grpc.aio
 
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
-from paramserver.server.rpc.calls import abort
+from paramserver.server.calls.handlers import abort
 from paramserver.wire.awaited import RECOVERED_BYTES
 
 

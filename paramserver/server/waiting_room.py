@@ -15,6 +15,7 @@ from paramserver.consensus.transport.grpc.arguments import server_options
 from paramserver.net import hosts
 from paramserver.net.channels import open_async_channel
 from paramserver.server import directory
+from paramserver.server.calls.service_table import ServiceTable
 from paramserver.server.config import NodeConfig
 from paramserver.server.disk import UnusableDirectory
 from paramserver.server.features import announcement
@@ -22,8 +23,7 @@ from paramserver.server.graceful_stop import until_stopped
 from paramserver.server.known_answers import known_answers
 from paramserver.server.membership import lobby
 from paramserver.server.membership.application import Surroundings
-from paramserver.server.rpc.service_table import ServiceTable
-from paramserver.server.rpc.unary_client import UnaryClient
+from paramserver.server.peers.unary_client import UnaryClient
 from paramserver.server.security.gate import Gate
 from paramserver.server.security.sockets import SocketSecurity
 from paramserver.server.security.tokens import Tokens

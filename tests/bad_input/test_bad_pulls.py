@@ -16,10 +16,10 @@ import pytest
 from paramserver.common.errors import Reason, Refusal
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.net.channels import open_channel
-from paramserver.server.rpc import pull as pull_module
-from paramserver.server.rpc.calls import UNARY_BYTES_MAX
-from paramserver.server.rpc.limits import Limits
-from paramserver.server.rpc.pull import PullService
+from paramserver.server.calls.handlers import UNARY_BYTES_MAX
+from paramserver.server.calls.limits import Limits
+from paramserver.server.reads import pull as pull_module
+from paramserver.server.reads.pull import PullService
 from paramserver.server.shard.reads.blocks import BlockRead
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services

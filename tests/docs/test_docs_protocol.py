@@ -14,8 +14,8 @@ from paramserver.model.layout import Layout
 from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics.tables import batches, keys
 from paramserver.numerics.tables.spec import TableSpec
-from paramserver.server.rpc.limits import Limits
-from paramserver.server.rpc.reader import attempts, reads
+from paramserver.server.calls.limits import Limits
+from paramserver.server.reads.by_name import attempts, reads
 from paramserver.wire import table_frames
 from paramserver.wire.frames import PAYLOAD_BYTES_MAX
 from tests.docs.protocol_vectors import PAGE, VECTORS

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.rpc.local_rows import LocalRows
+from paramserver.server.reads.local_rows import LocalRows
 
 NAME = "applied_index_read_late"
 HAZARD = "15: a quorum read confirms rows that lack the last step (R11)"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.rpc.reader import replicas
+from paramserver.server.reads.by_name import replicas
 
 NAME = "get_rows_forgets_edits"
 HAZARD = "15: a read by name returns a deleted row (R14)"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.rpc.pull import PullService
+from paramserver.server.reads.pull import PullService
 
 NAME = "lookup_ignores_its_limit"
 HAZARD = "15: a lookup is older than its limit (R3)"

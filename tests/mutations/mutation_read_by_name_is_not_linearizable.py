@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.rpc.reader.service import ReaderService
+from paramserver.server.rpc.reader import ReaderService
 
 NAME = "read_by_name_is_not_linearizable"
 HAZARD = "15: a server that was cut off serves old rows to `GetRows`"

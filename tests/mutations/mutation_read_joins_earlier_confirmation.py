@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.rpc.freshness import Freshness
+from paramserver.server.reads.freshness import Freshness
 
 NAME = "read_joins_earlier_confirmation"
 HAZARD = "15: a replica serves stale reads, because they share a confirmation that is older than they are (R9)"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.rpc.reader.models import Names
+from paramserver.server.reads.by_name.models import Names
 
 NAME = "reader_keeps_a_replaced_model"
 HAZARD = "15: a read by name returns the rows of a replaced model"

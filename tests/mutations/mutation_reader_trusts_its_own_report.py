@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.rpc.reader import probes
+from paramserver.server.reads.by_name import probes
 
 NAME = "reader_trusts_its_own_report"
 HAZARD = "15: a read by name misses an acknowledged push"

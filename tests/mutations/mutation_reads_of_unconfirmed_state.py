@@ -4,8 +4,8 @@ weights.
 
 import pytest
 
-from paramserver.server.rpc.freshness import Confirmation
-from paramserver.server.rpc.pull import PullRequirement, PullService
+from paramserver.server.reads.freshness import Confirmation
+from paramserver.server.reads.pull import PullRequirement, PullService
 
 NAME = "reads_of_unconfirmed_state"
 HAZARD = "15: a replica serves stale reads after a pause longer than the election timeout"

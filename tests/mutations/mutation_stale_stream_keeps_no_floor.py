@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.rpc.reader.replicas import Replicas
+from paramserver.server.reads.by_name.replicas import Replicas
 
 NAME = "stale_stream_keeps_no_floor"
 HAZARD = "15: a stream of reads by name goes back without a majority (R13)"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.server.rpc.reader.replicas import Replicas
+from paramserver.server.reads.by_name.replicas import Replicas
 
 NAME = "stream_forgets_its_replica"
 HAZARD = "15: a stream of reads by name goes back"

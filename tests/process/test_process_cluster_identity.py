@@ -10,7 +10,7 @@ import pytest
 import paramserver
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.net.channels import open_channel
-from paramserver.server.rpc.unary_client import UnaryClient
+from paramserver.server.peers.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.methods import Method
 from tests.process.small import SMALL

@@ -15,9 +15,9 @@ from tests.process.small import SMALL
 
 SERVER = """
 import gc, runpy, signal, sys
-from paramserver.server.rpc.lane_pool import LaneThreadPool, _Shared
-from paramserver.server.rpc.outbox import StreamOutbox
-from paramserver.server.rpc.lane_pull_server import ServedPullLane
+from paramserver.server.lanes.pool import LaneThreadPool, _Shared
+from paramserver.server.lanes.outbox import StreamOutbox
+from paramserver.server.lanes.pulls import ServedPullLane
 from paramserver.server.shard.machine.state import Shard
 
 LARGE = Shard, StreamOutbox, ServedPullLane, _Shared

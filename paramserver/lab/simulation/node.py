@@ -32,7 +32,7 @@ from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.config import DURABILITY, REPLICATED, NodeConfig
 from paramserver.server.disk import Disk
-from paramserver.server.rpc.freshness import Confirmation
+from paramserver.server.reads.freshness import Confirmation
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.start_errors import CannotStart
 

@@ -28,6 +28,7 @@ from paramserver.lab.simulation.transport import HandshakingTransport, MachineCa
 from paramserver.net.identity import Metadata, checker
 from paramserver.server import assembly
 from paramserver.server.alarms import Alarms
+from paramserver.server.calls.handlers import MethodHandlers
 from paramserver.server.catalogue.bootstrap import data_groups, layout
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.config import NodeConfig
@@ -41,7 +42,6 @@ from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.fault_alarms import FaultAlarms
 from paramserver.server.observe.resource_usage import ResourceUsage
 from paramserver.server.rpc.admin import ServerInfo, StatusSources
-from paramserver.server.rpc.calls import MethodHandlers
 from paramserver.server.security.clock import ClusterClock
 
 OpenRuntime = Callable[[NodeConfig, Disk, HandshakingTransport], tuple[NodeRuntime, WorkerThreads]]

@@ -25,7 +25,7 @@ from paramserver.consensus.transport.sockets.wire import Origin
 from paramserver.consensus.v1 import consensus_pb2 as pb
 from paramserver.lab.simulation.calls import Caller, address_of, node_of, unavailable
 from paramserver.net.identity import ClusterIdentity, Metadata
-from paramserver.server.rpc.unary_client import Answer, UnaryClient
+from paramserver.server.peers.unary_client import Answer, UnaryClient
 
 log = logging.getLogger("paramserver")
 

@@ -13,7 +13,7 @@ from paramserver.net.identity import ClusterIdentity
 from paramserver.net.one_cluster import Search, identity_of
 from paramserver.server.catalogue.bootstrap import token_digest
 from paramserver.server.config import NodeConfig
-from paramserver.server.rpc.unary_client import UnaryClient
+from paramserver.server.peers.unary_client import UnaryClient
 from paramserver.server.start_errors import CannotStart
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.methods import Method

@@ -22,15 +22,15 @@ from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.storage.identity import UUID_BYTES, ClusterListing, NodeIdentity, read_identity
 from paramserver.consensus.storage.interface import FileSystem
 from paramserver.server import directory
+from paramserver.server.calls.handlers import Context, MethodHandlers, abort
 from paramserver.server.catalogue import bootstrap
 from paramserver.server.config import NodeConfig, split_address
 from paramserver.server.membership import states
 from paramserver.server.membership.application import Application, Surroundings
 from paramserver.server.membership.states import Action, Findings, State
 from paramserver.server.observe.counters import Counters
-from paramserver.server.rpc.calls import Context, MethodHandlers, abort
+from paramserver.server.peers.unary_client import UnaryClient
 from paramserver.server.rpc.joining import call_back
-from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.server.start_errors import CannotStart
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.methods import Method

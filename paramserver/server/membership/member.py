@@ -21,8 +21,8 @@ from paramserver.server.membership.application import Surroundings
 from paramserver.server.membership.node_features import NodeFeatures
 from paramserver.server.membership.standing import Standing
 from paramserver.server.membership.startup import Startup, Transport
+from paramserver.server.peers.unary_client import UnaryClient
 from paramserver.server.rpc.joining import Charter
-from paramserver.server.rpc.unary_client import UnaryClient
 
 
 class Member:

@@ -22,8 +22,8 @@ from paramserver.server.catalogue.placement.facts import Founding
 from paramserver.server.config import NodeConfig
 from paramserver.server.disk import Disk
 from paramserver.server.membership.states import Record, Rival
+from paramserver.server.peers.unary_client import UnaryClient
 from paramserver.server.rpc.joining import consult
-from paramserver.server.rpc.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import read
 

@@ -18,7 +18,7 @@ from paramserver.server.observe.incidents import Incidents
 from paramserver.server.observe.load import Load
 from paramserver.server.observe.runs import run_labels
 from paramserver.server.observe.steps import StepFigures
-from paramserver.server.rpc.groups import Groups
+from paramserver.server.peers.groups import Groups
 from paramserver.server.shard.machine.state import Shard
 from paramserver.v1 import paramserver_pb2 as pb
 

@@ -18,8 +18,8 @@ from paramserver.server.observe.health import judge
 from paramserver.server.observe.history import INTERVAL_S, INTERVALS, add_commits
 from paramserver.server.observe.model_summary import summaries
 from paramserver.server.observe.node_status import PaceReport, UnreachableNode, reached, read_node
-from paramserver.server.rpc.groups import Groups
-from paramserver.server.rpc.unary_client import UnaryClient
+from paramserver.server.peers.groups import Groups
+from paramserver.server.peers.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import read
 from paramserver.wire.methods import Method

@@ -19,8 +19,8 @@ from collections.abc import Awaitable, Callable, Iterable
 
 from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import GroupId, NodeId, ReplicaId
-from paramserver.server.rpc.groups import Groups
-from paramserver.server.rpc.unary_client import UnaryClient
+from paramserver.server.peers.groups import Groups
+from paramserver.server.peers.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.methods import Method
 

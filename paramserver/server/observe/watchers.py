@@ -20,8 +20,8 @@ from paramserver.server.observe.disk_space import DiskSpace
 from paramserver.server.observe.metrics import CONTENT_TYPE, Metrics
 from paramserver.server.observe.picture import Picture
 from paramserver.server.observe.readiness import Readiness
-from paramserver.server.rpc.groups import Groups
-from paramserver.server.rpc.unary_client import UnaryClient
+from paramserver.server.peers.groups import Groups
+from paramserver.server.peers.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
 
 PAGE = "page.html"

@@ -16,15 +16,15 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Status
 from paramserver.consensus.core.protocols import RAFT
 from paramserver.numerics import kernels
+from paramserver.server.calls.handlers import Context, MethodHandlers
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.protos import from_lease
 from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.observe.load import Load
 from paramserver.server.observe.read_summary import to_messages
+from paramserver.server.peers.groups import Groups, Hosted, home_of
 from paramserver.server.rpc.backup import BackupService
 from paramserver.server.rpc.block_digests import add_missing_digests
-from paramserver.server.rpc.calls import Context, MethodHandlers
-from paramserver.server.rpc.groups import Groups, Hosted, home_of
 from paramserver.server.rpc.joining import JoinService
 from paramserver.server.rpc.reshape import ReshapeService
 from paramserver.server.rpc.tokens import TokensService

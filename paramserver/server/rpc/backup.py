@@ -14,13 +14,13 @@ import hashlib
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.interface import NodeId
 from paramserver.model.spec import Mode
+from paramserver.server.calls.handlers import Context
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.commands import RestoreHistory
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.sessions import SessionProof
 from paramserver.server.catalogue.state import AccessToken, TokenRole
-from paramserver.server.rpc.calls import Context
 from paramserver.server.rpc.locks import LocksService
 from paramserver.server.rpc.tokens import without_certificates
 from paramserver.server.security.clock import ClusterClock

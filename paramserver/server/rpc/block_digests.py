@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from functools import partial
 
 from paramserver.consensus.runtime.interface import APPLY_THREAD
-from paramserver.server.rpc.futures import result_of
+from paramserver.server.calls.futures import result_of
 from paramserver.server.shard.leader.leader import ShardLeader
 from paramserver.server.shard.machine.state import BlockVersion, Shard
 from paramserver.v1 import paramserver_pb2 as pb

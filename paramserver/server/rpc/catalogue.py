@@ -24,6 +24,7 @@ from paramserver.model.ownership import is_established, needs_record, relatives
 from paramserver.model.replacement import Replacement
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.model.versions import SEPARATOR
+from paramserver.server.calls.handlers import Context, MethodHandlers, Unary
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.commands import PublishVersion, RollBack
@@ -34,8 +35,7 @@ from paramserver.server.catalogue.ranks.leases import PIN_LIFE_MS
 from paramserver.server.catalogue.sessions import SessionProof
 from paramserver.server.catalogue.state import Member, ModelRecord, NodeRecord, TokenRole
 from paramserver.server.features import OWNERS
-from paramserver.server.rpc.calls import Context, MethodHandlers, Unary
-from paramserver.server.rpc.groups import Groups
+from paramserver.server.peers.groups import Groups
 from paramserver.server.rpc.stream_capacity import StreamCapacity
 from paramserver.server.security.tokens import CALLER, audit, check_model, forbidden, limited, matches
 from paramserver.server.shard.machine.commands import CheckpointOrigin

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import grpc
 
 from paramserver.common.errors import Reason, Refusal
-from paramserver.server.rpc.calls import Context, MethodHandlers
+from paramserver.server.calls.handlers import Context, MethodHandlers
 from paramserver.v1.standard.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from paramserver.wire.methods import STUBS
 

@@ -8,15 +8,15 @@ from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.storage.identity import NodeIdentity
+from paramserver.server.calls.handlers import Context
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, founding_id, read_terms
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.records import ADDRESS_CHARACTERS_MAX
 from paramserver.server.config import split_address
-from paramserver.server.rpc.calls import Context
-from paramserver.server.rpc.groups import Groups
-from paramserver.server.rpc.unary_client import UnaryClient
+from paramserver.server.peers.groups import Groups
+from paramserver.server.peers.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.methods import Method
 

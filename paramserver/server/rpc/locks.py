@@ -13,12 +13,12 @@ import grpc
 from paramserver.common.errors import invalid, refuse_problems
 from paramserver.common.listing import listed
 from paramserver.common.names import composed, name_problems
+from paramserver.server.calls.handlers import Context, MethodHandlers
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.locks.barriers import Arrival, BarrierParties
 from paramserver.server.catalogue.locks.records import AcquireLock, RaiseLockToken
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.features import BARRIER_JOBS
-from paramserver.server.rpc.calls import Context, MethodHandlers
 from paramserver.server.rpc.catalogue import _caller, _length
 from paramserver.server.security.clock import ClusterClock
 from paramserver.server.security.tokens import CALLER, forbidden

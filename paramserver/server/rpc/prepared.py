@@ -20,17 +20,17 @@ from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.interface import GroupId
 from paramserver.consensus.core.quorum_read import NO_REPORT, ReplicaReport
 from paramserver.net import lanes
+from paramserver.server.calls.admission import Quota
+from paramserver.server.calls.futures import result_of
+from paramserver.server.calls.handlers import SERVER_DEADLINE_MS, Context, parse
+from paramserver.server.calls.pace import Pace
+from paramserver.server.calls.read_budget import NoRoom, WritingRoom
+from paramserver.server.lanes.prepared import PreparedLane
+from paramserver.server.lanes.pulls import ServedPullLanes
 from paramserver.server.observe.load import Load, StreamLoad
 from paramserver.server.observe.reads import ReadLabels, read_labels
-from paramserver.server.rpc.admission import Quota
-from paramserver.server.rpc.calls import SERVER_DEADLINE_MS, Context, parse
-from paramserver.server.rpc.futures import result_of
-from paramserver.server.rpc.groups import Groups
-from paramserver.server.rpc.lane_pull_server import ServedPullLanes
-from paramserver.server.rpc.local_rows import LocalRows, Rows, TableModel, rows_bytes
-from paramserver.server.rpc.pace import Pace
-from paramserver.server.rpc.prepared_lane import PreparedLane
-from paramserver.server.rpc.read_budget import NoRoom, WritingRoom
+from paramserver.server.peers.groups import Groups
+from paramserver.server.reads.local_rows import LocalRows, Rows, TableModel, rows_bytes
 from paramserver.server.security.tokens import check_model
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import prepared

@@ -17,8 +17,8 @@ from paramserver.common.errors import Reason, Refusal, disk_full, invalid
 from paramserver.consensus.core.interface import GroupId
 from paramserver.consensus.runtime.interface import Committed, Refused
 from paramserver.model.spec import STEP_MAX
-from paramserver.server.rpc.calls import Context
-from paramserver.server.rpc.futures import result_of
+from paramserver.server.calls.futures import result_of
+from paramserver.server.calls.handlers import Context
 from paramserver.server.shard.leader.leader import ShardLeader
 from paramserver.server.shard.machine.commands import Small, encode
 from paramserver.server.shard.machine.masks import ranks_in

@@ -7,7 +7,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from paramserver.server.rpc.calls import Context, MethodHandlers, parse
+from paramserver.server.calls.handlers import Context, MethodHandlers, parse
 from paramserver.v1 import paramserver_pb2, reader_pb2
 from paramserver.v1.standard import health_pb2, reflection_pb2
 from paramserver.v1.standard.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse

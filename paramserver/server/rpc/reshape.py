@@ -10,6 +10,7 @@ import hashlib
 from collections.abc import Mapping
 
 from paramserver.common.errors import invalid
+from paramserver.server.calls.handlers import Context
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
@@ -30,7 +31,6 @@ from paramserver.server.catalogue.placement.rebalancing import Rebalance
 from paramserver.server.catalogue.placement.records import NODES_MAX, Stage
 from paramserver.server.catalogue.sessions import SessionProof
 from paramserver.server.config import split_address
-from paramserver.server.rpc.calls import Context
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import build, read
 

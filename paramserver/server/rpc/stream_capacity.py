@@ -18,9 +18,9 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, ModelSpec
+from paramserver.server.calls.admission import IDENTITY
+from paramserver.server.calls.limits import Limits
 from paramserver.server.catalogue.state import ModelId, ModelRecord
-from paramserver.server.rpc.admission import IDENTITY
-from paramserver.server.rpc.limits import Limits
 
 
 class StreamCapacity:

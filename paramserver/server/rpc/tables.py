@@ -25,11 +25,11 @@ from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.interface import GroupId
 from paramserver.model.spec import TABLES_MAX
 from paramserver.numerics.tables.keys import HASH, Hashes, check_hashes
-from paramserver.server.rpc.calls import Context
-from paramserver.server.rpc.futures import result_of
-from paramserver.server.rpc.pull import PullRequirement, PullService, checked
+from paramserver.server.calls.futures import result_of
+from paramserver.server.calls.handlers import Context
+from paramserver.server.calls.read_budget import WritingRoom
+from paramserver.server.reads.pull import PullRequirement, PullService, checked
 from paramserver.server.rpc.rank_values import commit
-from paramserver.server.rpc.read_budget import WritingRoom
 from paramserver.server.shard.leader.leader import ShardLeader
 from paramserver.server.shard.machine.commands import EditRows, FenceEdits, LoadRows
 from paramserver.server.shard.machine.tables.shard import TableShard

@@ -9,12 +9,12 @@ them (`backup.py`).
 from __future__ import annotations
 
 from paramserver.common.errors import Reason, Refusal, invalid
+from paramserver.server.calls.handlers import Context
 from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.state import AccessToken, TokenRole
 from paramserver.server.catalogue.tokens.records import TOKENS_MAX, RevokeToken
-from paramserver.server.rpc.calls import Context
 from paramserver.server.security.clock import ClusterClock
 from paramserver.server.security.tokens import check_settled, first_ended
 from paramserver.v1 import paramserver_pb2 as pb

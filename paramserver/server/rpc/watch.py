@@ -17,8 +17,8 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, ReplicaId
 from paramserver.consensus.runtime.interface import Applied, GroupListener
-from paramserver.server.rpc.admission import Quota
-from paramserver.server.rpc.calls import Context, MethodHandlers
+from paramserver.server.calls.admission import Quota
+from paramserver.server.calls.handlers import Context, MethodHandlers
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.methods import Method
 

@@ -18,9 +18,9 @@ import grpc.aio
 from paramserver.common.errors import Reason, Refusal
 from paramserver.net.tls import is_node
 from paramserver.net.tls_problems import HOW, I_SPEAK_TLS
+from paramserver.server.calls.connections import connection_of
+from paramserver.server.calls.handlers import abort
 from paramserver.server.catalogue.state import TokenRole
-from paramserver.server.rpc.calls import abort
-from paramserver.server.rpc.connections import connection_of
 from paramserver.server.security.clock import READ_CLOCK
 from paramserver.server.security.tokens import CALLER, Caller, Tokens, audit
 from paramserver.wire.methods import PROBE, Method, Role

@@ -16,8 +16,8 @@ import grpc.aio
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.transport.addresses import split
 from paramserver.net.same_user import VARIABLE, Address, SameUser
-from paramserver.server.rpc.calls import abort
-from paramserver.server.rpc.connections import connection_of
+from paramserver.server.calls.connections import connection_of
+from paramserver.server.calls.handlers import abort
 from paramserver.server.security.gate import MAKERS, Handler, Next
 from paramserver.server.security.sockets import SocketSecurity
 

@@ -265,7 +265,7 @@ def test_invalid_option_is_rejected_with_its_name(cluster: Cluster, options: dic
 
 @pytest.mark.long
 def test_the_example_learns(cluster: Cluster) -> None:
-    """Two launched workers run examples/elastic_training/diloco_torch.py for eight rounds, and the loss falls below 2.5."""
+    """Two launched workers run diloco_torch.py for eight rounds, and the loss falls below 2.5."""
     script = Path(__file__).parents[3] / "examples/elastic_training/diloco_torch.py"
     args = ["launch", "-n", "2", "--servers", cluster.endpoints, "--", python(), str(script), "8"]
     result = subprocess.run([sys.executable, "-m", "paramserver", *args], capture_output=True, text=True, timeout=100)

@@ -1,4 +1,4 @@
-"""examples/embedding_tables/dlrm.py: the files that it reads, its agreement with TorchRec, its recovery and its predictions."""
+"""The example dlrm.py: the files that it reads, its agreement with TorchRec, its recovery and its predictions."""
 
 import http.client
 import json

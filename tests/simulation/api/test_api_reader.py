@@ -15,8 +15,9 @@ from paramserver.lab.simulation.unattended.programs import sleep
 from paramserver.numerics.tables.spec import Member
 from paramserver.server.catalogue.models import table_groups
 from paramserver.server.catalogue.reconciler import ShardReconciler
-from paramserver.server.rpc.freshness import Freshness
-from paramserver.server.rpc.reader import reads, service
+from paramserver.server.reads.by_name import reads
+from paramserver.server.reads.freshness import Freshness
+from paramserver.server.rpc import reader as service
 from paramserver.server.shard.machine.commands import DeleteShard
 from paramserver.v1.reader_pb2 import GetTensorsRequest
 from paramserver.wire.methods import Method

@@ -11,9 +11,9 @@ import pytest
 import paramserver
 from paramserver.errors import DeadlineExceeded
 from paramserver.lab.simulation.unattended.programs import sleep
-from paramserver.server.rpc.local_rows import LocalRows
-from paramserver.server.rpc.pull import PullService
-from paramserver.server.rpc.reader.routing import Router
+from paramserver.server.reads.by_name.routing import Router
+from paramserver.server.reads.local_rows import LocalRows
+from paramserver.server.reads.pull import PullService
 from paramserver.worker.pull.replicas import PullPolicy, ReplicaChooser
 from paramserver.worker.push.row_step import RowStep
 from tests.process.every_group import divide_all_tables

@@ -21,7 +21,7 @@ from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.bootstrap import layout
 from paramserver.server.catalogue.state import NodeRecord, NodeState
 from paramserver.server.hosting import Hosting
-from paramserver.server.rpc.groups import Groups
+from paramserver.server.peers.groups import Groups
 from paramserver.v1 import paramserver_pb2 as pb
 
 MEMBERS = {1: "h:1", 2: "h:2", 3: "h:3"}

@@ -9,8 +9,8 @@ import pytest
 
 from paramserver.consensus.transport.addresses import places, split, written
 from paramserver.net import lanes
+from paramserver.server.lanes.listener import LaneListener
 from paramserver.server.observe.counters import Counters
-from paramserver.server.rpc.lane_server import LaneListener
 
 NON_LOCAL = "192.0.2.1"
 """An address that is reserved for documentation (RFC 5737)."""

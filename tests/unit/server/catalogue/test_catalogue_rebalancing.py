@@ -10,6 +10,7 @@ import pytest
 import paramserver
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import Configuration
+from paramserver.server.calls.limits import Limits
 from paramserver.server.catalogue.commands import CommandEnvelope, CreateModel
 from paramserver.server.catalogue.models.admission import MemoryAdmission
 from paramserver.server.catalogue.models.sharding import ShardingRule
@@ -23,7 +24,6 @@ from paramserver.server.catalogue.placement.administration import (
 from paramserver.server.catalogue.placement.rebalancing import Rebalance
 from paramserver.server.catalogue.placement.records import Reshape
 from paramserver.server.catalogue.placement.replica_moves import TARGET_PATIENCE_S
-from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.stream_capacity import StreamCapacity
 from tests.unit import skipping
 from tests.unit.server.catalogue.healing_helpers import committer, leading

@@ -6,7 +6,7 @@ import re
 from paramserver.consensus.core.interface import Configuration
 from paramserver.server.observe.load import Load
 from paramserver.server.observe.steps import StepFigures
-from paramserver.server.rpc.groups import Groups
+from paramserver.server.peers.groups import Groups
 from paramserver.v1 import paramserver_pb2 as pb
 from tests.unit.server.observe.metrics_helpers import Clock, metrics
 

@@ -13,9 +13,9 @@ import pytest
 from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import Configuration
 from paramserver.numerics.codecs import Codec
-from paramserver.server.rpc.freshness import Freshness
-from paramserver.server.rpc.groups import Groups, Hosted
-from paramserver.server.rpc.pull import PullRequirement, PullService, checked
+from paramserver.server.peers.groups import Groups, Hosted
+from paramserver.server.reads.freshness import Freshness
+from paramserver.server.reads.pull import PullRequirement, PullService, checked
 from paramserver.server.shard.machine.encodings import EncodedBlock, Encodings
 from paramserver.server.shard.reads.blocks import BlockRead, Value
 from paramserver.wire.frames import BlockFrame

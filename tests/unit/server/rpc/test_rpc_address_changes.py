@@ -3,7 +3,7 @@
 from dataclasses import replace
 
 from paramserver.server.catalogue.state import NodeRecord
-from paramserver.server.rpc.groups import Groups
+from paramserver.server.peers.groups import Groups
 
 OLD = NodeRecord(2, "old:1", b"2" * 16)
 NEW = replace(OLD, address="new:1")

@@ -11,8 +11,8 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import Configuration
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.lag import LoopLag
-from paramserver.server.rpc.groups import Groups, Hosted
-from paramserver.server.rpc.pull import PullRequirement, checked
+from paramserver.server.peers.groups import Groups, Hosted
+from paramserver.server.reads.pull import PullRequirement, checked
 from paramserver.server.rpc.watch import LeadershipBoard, LeadershipNotice
 
 LAYOUT = {0: Configuration((1, 2, 3)), 1: Configuration((1, 2, 3)), 4: Configuration((2, 3, 4))}

@@ -13,11 +13,11 @@ import grpc.aio
 import pytest
 
 from paramserver.net.channels import open_async_channel
+from paramserver.server.calls import handlers as calls_module
+from paramserver.server.calls.admission import Admission
+from paramserver.server.calls.handlers import MethodHandlers
+from paramserver.server.calls.limits import Limits
 from paramserver.server.observe.counters import Counters
-from paramserver.server.rpc import calls as calls_module
-from paramserver.server.rpc.admission import Admission
-from paramserver.server.rpc.calls import MethodHandlers
-from paramserver.server.rpc.limits import Limits
 from paramserver.v1 import paramserver_pb2 as pb
 
 PIECE = bytes(64 << 10)

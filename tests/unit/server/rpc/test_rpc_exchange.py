@@ -7,7 +7,7 @@ import grpc.aio
 import pytest
 
 from paramserver.common.errors import Refusal
-from paramserver.server.rpc.unary_client import UnaryClient
+from paramserver.server.peers.unary_client import UnaryClient
 from paramserver.v1.paramserver_pb2 import PreparedFrame
 
 

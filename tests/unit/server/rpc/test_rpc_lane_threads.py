@@ -13,7 +13,7 @@ from paramserver.net.lane_threads import LaneCallbacks
 from paramserver.net.lanes import Lane, LaneBroken
 from paramserver.net.tls import certificates_of
 from paramserver.net.tls_socket import secure
-from paramserver.server.rpc.lane_pool import DEDICATED_MAX, POLLERS, LaneThreadPool
+from paramserver.server.lanes.pool import DEDICATED_MAX, POLLERS, LaneThreadPool
 from tests.unit.consensus.transport.tls_helpers import HOST, files
 from tests.unit.server.rpc.lanes_helpers import connected
 

@@ -12,12 +12,12 @@ import pytest
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.runtime.threads.mailbox import Mailbox
 from paramserver.net.lanes import Lane, decode_answer, decode_offer
+from paramserver.server.calls.limits import Limits
+from paramserver.server.calls.read_budget import RetainedBuffers
+from paramserver.server.lanes.listener import PushLane
+from paramserver.server.lanes.outbox import StreamOutbox
+from paramserver.server.lanes.pool import LaneThreadPool
 from paramserver.server.observe.load import Load
-from paramserver.server.rpc.lane_pool import LaneThreadPool
-from paramserver.server.rpc.lane_server import PushLane
-from paramserver.server.rpc.limits import Limits
-from paramserver.server.rpc.outbox import StreamOutbox
-from paramserver.server.rpc.read_budget import RetainedBuffers
 from paramserver.server.shard.leader.streams import Admitted
 from paramserver.wire.frames import PushFrame, PushKind, join_frame, push_header
 from tests.unit.server.rpc.lanes_helpers import connected

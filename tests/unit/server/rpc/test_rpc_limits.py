@@ -13,17 +13,17 @@ import numpy as np
 import pytest
 
 from paramserver.common.errors import Reason, Refusal
+from paramserver.server.calls import handlers as calls_module
+from paramserver.server.calls.admission import Admission, BeyondShare, OverloadPolicy
+from paramserver.server.calls.connections import connection_of, connections, sever
+from paramserver.server.calls.handlers import MethodHandlers
+from paramserver.server.calls.limits import Limits
+from paramserver.server.calls.read_budget import NoRoom, RetainedBuffers, WritingRoom
 from paramserver.server.catalogue.state import TokenRole
 from paramserver.server.idle_connections import IdleConnections
+from paramserver.server.lanes.listener import first_of_most
+from paramserver.server.lanes.outbox import REPLIES_MAX, StreamOutbox
 from paramserver.server.observe.counters import Counters
-from paramserver.server.rpc import calls as calls_module
-from paramserver.server.rpc.admission import Admission, BeyondShare, OverloadPolicy
-from paramserver.server.rpc.calls import MethodHandlers
-from paramserver.server.rpc.connections import connection_of, connections, sever
-from paramserver.server.rpc.lane_server import first_of_most
-from paramserver.server.rpc.limits import Limits
-from paramserver.server.rpc.outbox import REPLIES_MAX, StreamOutbox
-from paramserver.server.rpc.read_budget import NoRoom, RetainedBuffers, WritingRoom
 from paramserver.server.security.tokens import CALLER, Caller
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, BlockStatus

@@ -11,10 +11,10 @@ import pytest
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.runtime.threads.mailbox import Mailbox
 from paramserver.net import lanes
+from paramserver.server.lanes.listener import LaneListener
+from paramserver.server.lanes.pool import LaneThreadPool
+from paramserver.server.lanes.pulls import ServedPullLane, ServedPullLanes
 from paramserver.server.observe.counters import Counters
-from paramserver.server.rpc.lane_pool import LaneThreadPool
-from paramserver.server.rpc.lane_pull_server import ServedPullLane, ServedPullLanes
-from paramserver.server.rpc.lane_server import LaneListener
 from paramserver.wire.frames import BlockFrame, BlockStatus
 from tests.unit.server.rpc.lanes_helpers import connected
 

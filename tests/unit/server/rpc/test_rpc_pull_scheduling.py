@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from paramserver.server.rpc import turns as turns_module
-from paramserver.server.rpc.turns import Turns
+from paramserver.server.reads import turns as turns_module
+from paramserver.server.reads.turns import Turns
 from tests.unit import skipping
 
 

@@ -15,8 +15,8 @@ from paramserver.common.checksum import crc32c
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.runtime.interface import ReadIndex, Refused
 from paramserver.numerics.codecs import Codec
-from paramserver.server.rpc.groups import Hosted
-from paramserver.server.rpc.pull import BOUNDED_MS_MAX, PullRequirement, checked
+from paramserver.server.peers.groups import Hosted
+from paramserver.server.reads.pull import BOUNDED_MS_MAX, PullRequirement, checked
 from paramserver.wire.frames import BlockFrame, BlockStatus, decode_block, encode_block
 from tests.unit import skipping
 from tests.unit.server.rpc.reads_helpers import GROUP, Core, World

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from paramserver.common.errors import Reason, Refusal
-from paramserver.server.rpc.groups import Groups
-from paramserver.server.rpc.relay import DIRECT_AGAIN_S, Relay
+from paramserver.server.peers.groups import Groups
+from paramserver.server.peers.relay import DIRECT_AGAIN_S, Relay
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.methods import Method
 from tests.unit import skipping

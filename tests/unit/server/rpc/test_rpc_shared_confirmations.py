@@ -9,9 +9,9 @@ import pytest
 
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.runtime.interface import ReadIndex, Refused
-from paramserver.server.rpc.freshness import ROUND_S
-from paramserver.server.rpc.groups import Hosted
-from paramserver.server.rpc.pace import TURNS_PER_ITERATION, Pace
+from paramserver.server.calls.pace import TURNS_PER_ITERATION, Pace
+from paramserver.server.peers.groups import Hosted
+from paramserver.server.reads.freshness import ROUND_S
 from tests.unit import skipping
 from tests.unit.server.rpc.reads_helpers import GROUP, REPLICA, Handle, World
 
@@ -26,7 +26,7 @@ async def started(*reads):
 
 
 def test_reads_that_arrive_during_a_round_share_the_next_one(monkeypatch):
-    monkeypatch.setattr("paramserver.server.rpc.freshness.ROUND_S", 3600)
+    monkeypatch.setattr("paramserver.server.reads.freshness.ROUND_S", 3600)
 
     async def main():
         world = World()

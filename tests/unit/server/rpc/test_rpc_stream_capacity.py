@@ -9,9 +9,9 @@ import pytest
 import paramserver
 from paramserver.common.errors import Refusal
 from paramserver.model.spec import Mode
+from paramserver.server.calls.admission import IDENTITY
+from paramserver.server.calls.limits import Limits
 from paramserver.server.catalogue.state import Lease
-from paramserver.server.rpc.admission import IDENTITY
-from paramserver.server.rpc.limits import Limits
 from paramserver.server.rpc.stream_capacity import StreamCapacity
 from tests.unit.server.shard.kit import model_spec
 

@@ -13,14 +13,14 @@ import pytest
 
 from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.numerics.codecs import Codec
+from paramserver.server.calls import handlers as calls_module
+from paramserver.server.calls.handlers import MethodHandlers
+from paramserver.server.calls.limits import Limits
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import Load
-from paramserver.server.rpc import calls as calls_module
+from paramserver.server.peers.groups import Groups
 from paramserver.server.rpc import data as data_module
-from paramserver.server.rpc.calls import MethodHandlers
 from paramserver.server.rpc.data import PULL_BLOCK_BYTES, PULL_REQUEST_BYTES, DataService
-from paramserver.server.rpc.groups import Groups
-from paramserver.server.rpc.limits import Limits
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushFrame, encode_push
 from tests.unit import skipping

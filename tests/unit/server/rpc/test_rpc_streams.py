@@ -11,13 +11,13 @@ import grpc.aio
 import pytest
 
 from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
+from paramserver.server.calls.handlers import MethodHandlers
+from paramserver.server.lanes.outbox import REPLIES_MAX
 from paramserver.server.observe.counters import Counters
-from paramserver.server.rpc.calls import MethodHandlers
+from paramserver.server.peers.groups import Groups
+from paramserver.server.reads.freshness import Freshness
+from paramserver.server.reads.pull import PullService
 from paramserver.server.rpc.data import DataService
-from paramserver.server.rpc.freshness import Freshness
-from paramserver.server.rpc.groups import Groups
-from paramserver.server.rpc.outbox import REPLIES_MAX
-from paramserver.server.rpc.pull import PullService
 from paramserver.wire.frames import (
     BlockFrame,
     BlockStatus,

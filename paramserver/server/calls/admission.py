@@ -14,8 +14,8 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 
 from paramserver.common.errors import Reason, Refusal
-from paramserver.server.rpc.connections import Connection, connection_of
-from paramserver.server.rpc.limits import Limits
+from paramserver.server.calls.connections import Connection, connection_of
+from paramserver.server.calls.limits import Limits
 from paramserver.server.security.tokens import CALLER
 
 IDENTITY: ContextVar[str] = ContextVar("identity", default="all")

@@ -12,17 +12,17 @@ from collections.abc import Mapping
 from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import GroupId
 from paramserver.numerics.tables.keys import hashed
+from paramserver.server.calls.pace import Pace
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.observe.load import Load
-from paramserver.server.rpc.freshness import Confirmation, Freshness
-from paramserver.server.rpc.local_rows import NOTHING_CONFIRMED, LocalRows
-from paramserver.server.rpc.pace import Pace
-from paramserver.server.rpc.reader.attempts import Attempts
-from paramserver.server.rpc.reader.models import NamedModel, Names
-from paramserver.server.rpc.reader.probes import Probes
-from paramserver.server.rpc.reader.reads import RowsRead
-from paramserver.server.rpc.reader.replicas import Progress
-from paramserver.server.rpc.reader.routing import Router
+from paramserver.server.reads.by_name.attempts import Attempts
+from paramserver.server.reads.by_name.models import NamedModel, Names
+from paramserver.server.reads.by_name.probes import Probes
+from paramserver.server.reads.by_name.reads import RowsRead
+from paramserver.server.reads.by_name.replicas import Progress
+from paramserver.server.reads.by_name.routing import Router
+from paramserver.server.reads.freshness import Confirmation, Freshness
+from paramserver.server.reads.local_rows import NOTHING_CONFIRMED, LocalRows
 from paramserver.server.rpc.tables import INLINE_BYTES_MAX
 from paramserver.v1.reader_pb2 import GetRowsRequest
 from paramserver.wire.prepared import LINEARIZABLE, Request

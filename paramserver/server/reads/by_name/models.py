@@ -26,9 +26,9 @@ from paramserver.numerics.tables.spec import MEMBER_BITS
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.state import ShardRecord
-from paramserver.server.rpc.freshness import HINT, Confirmation, Freshness
-from paramserver.server.rpc.local_rows import TableModel
-from paramserver.server.rpc.reader.routing import Router
+from paramserver.server.reads.by_name.routing import Router
+from paramserver.server.reads.freshness import HINT, Confirmation, Freshness
+from paramserver.server.reads.local_rows import TableModel
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import read
 from paramserver.wire.methods import Method

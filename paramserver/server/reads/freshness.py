@@ -29,7 +29,7 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, ReplicaId
 from paramserver.consensus.runtime.interface import ReadOutcome, Refused
-from paramserver.server.rpc.groups import Groups
+from paramserver.server.peers.groups import Groups
 
 RETRY_AFTER_MS = 50
 ROUND_S = 0.02

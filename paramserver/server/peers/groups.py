@@ -19,11 +19,11 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
 from paramserver.consensus.runtime import GroupHandle
 from paramserver.consensus.runtime.interface import Outcome
+from paramserver.server.calls.futures import result_of
 from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.catalogue.placement.facts import ClusterFacts
 from paramserver.server.catalogue.placement.records import FIRST_REPLICA, GroupMembers
 from paramserver.server.catalogue.state import NodeRecord, NodeState
-from paramserver.server.rpc.futures import result_of
 
 
 @dataclass(frozen=True, slots=True)

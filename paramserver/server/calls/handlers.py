@@ -24,10 +24,10 @@ import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
 from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal, invalid
+from paramserver.server.calls.admission import Admission, BeyondShare
+from paramserver.server.calls.connections import connection_of, sever
+from paramserver.server.calls.limits import Limits
 from paramserver.server.observe.counters import Counters
-from paramserver.server.rpc.admission import Admission, BeyondShare
-from paramserver.server.rpc.connections import connection_of, sever
-from paramserver.server.rpc.limits import Limits
 from paramserver.wire.methods import Method
 
 log = logging.getLogger(__name__)

@@ -19,9 +19,9 @@ from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.runtime.threads.mailbox import PostLetter
 from paramserver.net import lanes
 from paramserver.net.lane_threads import LaneCallbacks, notify
-from paramserver.server.rpc.calls import Context
-from paramserver.server.rpc.lane_pool import LaneThreadPool
-from paramserver.server.rpc.lane_server import LaneListener
+from paramserver.server.calls.handlers import Context
+from paramserver.server.lanes.listener import LaneListener
+from paramserver.server.lanes.pool import LaneThreadPool
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, block_header, encode_block
 

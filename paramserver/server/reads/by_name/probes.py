@@ -22,10 +22,10 @@ import grpc.aio
 from paramserver.common.errors import Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
-from paramserver.server.rpc.calls import Context, MethodHandlers, parse
-from paramserver.server.rpc.freshness import Confirmation, Freshness
-from paramserver.server.rpc.groups import Groups
-from paramserver.server.rpc.unary_client import UnaryClient
+from paramserver.server.calls.handlers import Context, MethodHandlers, parse
+from paramserver.server.peers.groups import Groups
+from paramserver.server.peers.unary_client import UnaryClient
+from paramserver.server.reads.freshness import Confirmation, Freshness
 from paramserver.v1.paramserver_pb2 import PreparedFrame
 from paramserver.wire.methods import PROBE
 from paramserver.wire.quorum_read import NO_REPORT, ReplicaReport, required_index

@@ -24,9 +24,9 @@ from paramserver.server.catalogue.placement.observations import ObservedGroup, S
 from paramserver.server.catalogue.placement.records import Placement
 from paramserver.server.catalogue.state import ModelId, NodeRecord, NodeState
 from paramserver.server.observe.node_status import name_of
-from paramserver.server.rpc.groups import Groups
-from paramserver.server.rpc.relay import Relay
-from paramserver.server.rpc.unary_client import UnaryClient
+from paramserver.server.peers.groups import Groups
+from paramserver.server.peers.relay import Relay
+from paramserver.server.peers.unary_client import UnaryClient
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import read
 from paramserver.wire.methods import Method

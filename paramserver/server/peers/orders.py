@@ -18,11 +18,11 @@ from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.configuration import decode_configuration
 from paramserver.consensus.core.interface import Configuration, GroupId, Home, MembershipChange, NodeId
 from paramserver.consensus.runtime.interface import Committed, Refused, Transferred
+from paramserver.server.calls.futures import result_of
+from paramserver.server.calls.handlers import Context
 from paramserver.server.catalogue.state import ModelId
 from paramserver.server.hosting import Hosting
-from paramserver.server.rpc.calls import Context
-from paramserver.server.rpc.futures import result_of
-from paramserver.server.rpc.groups import Groups, Hosted, propose
+from paramserver.server.peers.groups import Groups, Hosted, propose
 from paramserver.server.shard.leader.leader import ShardLeader
 from paramserver.server.shard.machine import commands
 from paramserver.v1 import paramserver_pb2 as pb

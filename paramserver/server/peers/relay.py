@@ -18,9 +18,9 @@ from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import NodeId
-from paramserver.server.rpc.calls import Context, parse
-from paramserver.server.rpc.groups import Groups
-from paramserver.server.rpc.unary_client import UnaryClient, is_silence
+from paramserver.server.calls.handlers import Context, parse
+from paramserver.server.peers.groups import Groups
+from paramserver.server.peers.unary_client import UnaryClient, is_silence
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.methods import Method
 

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from paramserver.common.errors import Refusal
-from paramserver.server.rpc.limits import Limits
-from paramserver.server.rpc.read_budget import RetainedBuffers
+from paramserver.server.calls.limits import Limits
+from paramserver.server.calls.read_budget import RetainedBuffers
 from paramserver.wire.frames import BlockFrame, BlockStatus
 
 REPLIES_MAX = 64

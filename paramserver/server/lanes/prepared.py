@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 from paramserver.common.errors import Refusal
 from paramserver.net import lanes
-from paramserver.server.rpc.pace import Pace
+from paramserver.server.calls.pace import Pace
 from paramserver.wire.prepared import REQUEST_BYTES_MAX, ROWS_BYTES_MAX, WORD, Request, size_of
 
 log = logging.getLogger(__name__)

@@ -23,12 +23,12 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId
 from paramserver.model.spec import STEP_MAX
 from paramserver.numerics.codecs import Codec
-from paramserver.server.rpc.admission import OverloadPolicy, Quota
-from paramserver.server.rpc.calls import SERVER_DEADLINE_MS
-from paramserver.server.rpc.freshness import Confirmation, Freshness
-from paramserver.server.rpc.futures import result_of
-from paramserver.server.rpc.groups import Groups
-from paramserver.server.rpc.limits import Limits
+from paramserver.server.calls.admission import OverloadPolicy, Quota
+from paramserver.server.calls.futures import result_of
+from paramserver.server.calls.handlers import SERVER_DEADLINE_MS
+from paramserver.server.calls.limits import Limits
+from paramserver.server.peers.groups import Groups
+from paramserver.server.reads.freshness import Confirmation, Freshness
 from paramserver.server.shard.leader.leader import ShardLeader
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.reads.blocks import BlockRead, Value, stale_epoch

@@ -14,8 +14,8 @@ import numpy as np
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.numerics.tables.keys import HASH, Distinct, Keys, cut, distinct
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.server.rpc.reader.models import NamedModel, TablePlace
-from paramserver.server.rpc.reader.replicas import Piece
+from paramserver.server.reads.by_name.models import NamedModel, TablePlace
+from paramserver.server.reads.by_name.replicas import Piece
 from paramserver.v1 import reader_pb2
 from paramserver.wire.frames import PAYLOAD_BYTES_MAX
 from paramserver.wire.table_frames import LOOKUP_KEYS_MAX

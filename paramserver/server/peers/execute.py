@@ -19,10 +19,10 @@ from google.protobuf.message import DecodeError
 from paramserver.common.errors import Reason, Refusal, disk_full, invalid
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime.interface import Committed, Refused
+from paramserver.server.calls.handlers import Context, MethodHandlers
 from paramserver.server.catalogue.reconciler import ShardReply
-from paramserver.server.rpc.calls import Context, MethodHandlers
-from paramserver.server.rpc.groups import Groups, propose
-from paramserver.server.rpc.relay import Relay
+from paramserver.server.peers.groups import Groups, propose
+from paramserver.server.peers.relay import Relay
 from paramserver.server.shard.machine import commands, results
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import read

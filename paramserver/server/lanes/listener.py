@@ -7,7 +7,7 @@ hello) presents that key in time. Any other connection is closed and counted, an
 If too many connections have not sent a key yet, the server finds the host with the most such connections and closes the
 oldest of them.
 
-The lane's threads move the bytes (`lane_pool.py`), and the event loop handles only references to frames. The threads
+The lane's threads move the bytes (`pool.py`), and the event loop handles only references to frames. The threads
 limit how many received frames wait for the leader, and `StreamOutbox` limits the queued replies.
 """
 
@@ -29,10 +29,10 @@ from paramserver.consensus.transport.addresses import places
 from paramserver.consensus.transport.listening_socket import ListeningSocket
 from paramserver.net import lanes
 from paramserver.net.lane_threads import LaneCallbacks, notify
+from paramserver.server.lanes.outbox import StreamOutbox
+from paramserver.server.lanes.pool import LaneThreadPool, LaneTransport, WhileSmall
 from paramserver.server.observe.counters import Counters
 from paramserver.server.observe.load import StreamLoad
-from paramserver.server.rpc.lane_pool import LaneThreadPool, LaneTransport, WhileSmall
-from paramserver.server.rpc.outbox import StreamOutbox
 from paramserver.server.shard.leader.streams import ArrivedFrames, RankStream, Stream
 from paramserver.wire.frames import PushFrame, block_header, join_push
 

@@ -7,9 +7,9 @@ from types import TracebackType
 from typing import Literal
 
 from paramserver.common.errors import Reason, Refusal
+from paramserver.server.calls.read_budget import NoRoom
 from paramserver.server.observe.reads import ReadLabels, Reads, read_labels
-from paramserver.server.rpc.pull import PullRequirement
-from paramserver.server.rpc.read_budget import NoRoom
+from paramserver.server.reads.pull import PullRequirement
 from paramserver.server.shard.leader.leader import ShardLeader
 from paramserver.wire.frames import BlockFrame
 

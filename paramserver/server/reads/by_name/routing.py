@@ -11,9 +11,9 @@ from google.protobuf.message import Message
 
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import GroupId, NodeId
-from paramserver.server.rpc.groups import Groups
-from paramserver.server.rpc.reader.attempts import FOR_THE_CALLER
-from paramserver.server.rpc.unary_client import UnaryClient
+from paramserver.server.peers.groups import Groups
+from paramserver.server.peers.unary_client import UnaryClient
+from paramserver.server.reads.by_name.attempts import FOR_THE_CALLER
 from paramserver.wire.methods import Method
 
 AVOID_OWN_S = 2.0

@@ -21,11 +21,11 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.server.rpc.calls import SERVER_DEADLINE_MS
-from paramserver.server.rpc.freshness import Confirmation
-from paramserver.server.rpc.futures import result_of
-from paramserver.server.rpc.groups import Groups
-from paramserver.server.rpc.pull import PullRequirement, PullService, checked
+from paramserver.server.calls.futures import result_of
+from paramserver.server.calls.handlers import SERVER_DEADLINE_MS
+from paramserver.server.peers.groups import Groups
+from paramserver.server.reads.freshness import Confirmation
+from paramserver.server.reads.pull import PullRequirement, PullService, checked
 from paramserver.server.rpc.tables import INLINE_BYTES_MAX, LOOKUP_THREAD, check_edits, reject_if_behind, rows_gone
 from paramserver.server.shard.leader.leader import ShardLeader
 from paramserver.server.shard.machine.tables.shard import TableShard

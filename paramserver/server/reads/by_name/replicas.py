@@ -21,13 +21,13 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.numerics.tables.keys import HASH, Hashes
+from paramserver.server.calls.pace import Pace
 from paramserver.server.observe.load import Load
-from paramserver.server.rpc.freshness import HINT
-from paramserver.server.rpc.local_rows import LocalRows
-from paramserver.server.rpc.pace import Pace
-from paramserver.server.rpc.pull import PullRequirement, PullService
-from paramserver.server.rpc.reader.models import NamedModel
-from paramserver.server.rpc.reader.routing import FINAL, Router
+from paramserver.server.reads.by_name.models import NamedModel
+from paramserver.server.reads.by_name.routing import FINAL, Router
+from paramserver.server.reads.freshness import HINT
+from paramserver.server.reads.local_rows import LocalRows
+from paramserver.server.reads.pull import PullRequirement, PullService
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.methods import Method
 from paramserver.wire.prepared import EXACT, LINEARIZABLE, Request

@@ -20,24 +20,24 @@ from paramserver.common.errors import Reason, Refusal, invalid, refuse_problems,
 from paramserver.common.names import name_problems
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.model.spec import Mode
+from paramserver.server.calls.admission import OverloadPolicy
+from paramserver.server.calls.handlers import Context, MethodHandlers, parse
+from paramserver.server.calls.pace import Pace
+from paramserver.server.calls.read_budget import NoRoom, WritingRoom
 from paramserver.server.observe.load import Load
 from paramserver.server.observe.reads import ReadLabels, read_labels
-from paramserver.server.rpc.admission import OverloadPolicy
-from paramserver.server.rpc.calls import Context, MethodHandlers, parse
-from paramserver.server.rpc.pace import Pace
-from paramserver.server.rpc.pull import BOUNDED_MS_MAX
-from paramserver.server.rpc.read_budget import NoRoom, WritingRoom
-from paramserver.server.rpc.reader.attempts import Attempts
-from paramserver.server.rpc.reader.direct import DirectRows
-from paramserver.server.rpc.reader.models import Found, NamedModel, Names
-from paramserver.server.rpc.reader.reads import (
+from paramserver.server.reads.by_name.attempts import Attempts
+from paramserver.server.reads.by_name.direct import DirectRows
+from paramserver.server.reads.by_name.models import Found, NamedModel, Names
+from paramserver.server.reads.by_name.reads import (
     RESPONSE_BYTES_MAX,
     RowsRead,
     TensorsRead,
     too_large,
     too_large_for_one_response,
 )
-from paramserver.server.rpc.reader.replicas import Progress, Replicas, Wanted
+from paramserver.server.reads.by_name.replicas import Progress, Replicas, Wanted
+from paramserver.server.reads.pull import BOUNDED_MS_MAX
 from paramserver.server.rpc.unrecorded_owners import UnrecordedOwners
 from paramserver.server.security.readers import check_read
 from paramserver.server.security.tokens import check_model
