@@ -24,7 +24,7 @@ from paramserver.server.shard.reads.blocks import BlockRead
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.v1 import paramserver_pb2_grpc as services
 from tests.process.raw_client import BLOCK_ELEMENTS, Client, detail, spec
-from tests.unit.server.rpc.reads_helpers import World
+from tests.unit.server.reads.reads_helpers import World
 from tests.unit.server.shard.kit import MODEL, PLACEMENT, started
 
 BLOCKS = 4

@@ -7,7 +7,7 @@ from paramserver.server.reads.freshness import Freshness
 NAME = "read_joins_earlier_confirmation"
 HAZARD = "15: a replica serves stale reads, because they share a confirmation that is older than they are (R9)"
 CAUGHT_BY = [
-    "tests/unit/server/rpc/test_rpc_shared_confirmations.py::test_every_read_gets_an_index_that_was_requested_after_it_arrived",
+    "tests/unit/server/reads/test_reads_shared_confirmations.py::test_every_read_gets_an_index_that_was_requested_after_it_arrived",
     "tests/simulation/test_simulation_training.py::test_overlapping_reads_share_only_later_confirmations",
 ]
 

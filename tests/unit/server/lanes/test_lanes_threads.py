@@ -15,7 +15,7 @@ from paramserver.net.tls import certificates_of
 from paramserver.net.tls_socket import secure
 from paramserver.server.lanes.pool import DEDICATED_MAX, POLLERS, LaneThreadPool
 from tests.unit.consensus.transport.tls_helpers import HOST, files
-from tests.unit.server.rpc.lanes_helpers import connected
+from tests.unit.server.lanes.lanes_helpers import connected
 
 WAIT_S = 60
 

@@ -16,7 +16,7 @@ from paramserver.server.lanes.pool import LaneThreadPool
 from paramserver.server.lanes.pulls import ServedPullLane, ServedPullLanes
 from paramserver.server.observe.counters import Counters
 from paramserver.wire.frames import BlockFrame, BlockStatus
-from tests.unit.server.rpc.lanes_helpers import connected
+from tests.unit.server.lanes.lanes_helpers import connected
 
 BLOCK = BlockFrame(block=1, step=1, version=1, status=BlockStatus.VALUE, payload=bytes(1 << 20))
 

@@ -20,7 +20,7 @@ from paramserver.server.lanes.pool import LaneThreadPool
 from paramserver.server.observe.load import Load
 from paramserver.server.shard.leader.streams import Admitted
 from paramserver.wire.frames import PushFrame, PushKind, join_frame, push_header
-from tests.unit.server.rpc.lanes_helpers import connected
+from tests.unit.server.lanes.lanes_helpers import connected
 
 
 class Parked:

@@ -19,7 +19,7 @@ from paramserver.server.peers.groups import Hosted
 from paramserver.server.reads.pull import BOUNDED_MS_MAX, PullRequirement, checked
 from paramserver.wire.frames import BlockFrame, BlockStatus, decode_block, encode_block
 from tests.unit import skipping
-from tests.unit.server.rpc.reads_helpers import GROUP, Core, World
+from tests.unit.server.reads.reads_helpers import GROUP, Core, World
 
 NO_LEADER = Refused(0, 4, reason="no leader can confirm the read now; try again")
 

@@ -13,7 +13,7 @@ from paramserver.server.calls.pace import TURNS_PER_ITERATION, Pace
 from paramserver.server.peers.groups import Hosted
 from paramserver.server.reads.freshness import ROUND_S
 from tests.unit import skipping
-from tests.unit.server.rpc.reads_helpers import GROUP, REPLICA, Handle, World
+from tests.unit.server.reads.reads_helpers import GROUP, REPLICA, Handle, World
 
 OTHER = GROUP + 1
 
