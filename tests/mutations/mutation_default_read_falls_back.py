@@ -2,8 +2,8 @@
 
 import pytest
 
+from paramserver.worker import reader
 from paramserver.worker.pull.puller import PullTarget
-from paramserver.worker.push import asynchronous, engine
 from paramserver.worker.types.consistency import ALLOW_STALE
 
 NAME = "default_read_falls_back"
@@ -15,6 +15,5 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(engine, "_NEWEST_ROWS", PullTarget(consistency=ALLOW_STALE))
-    for module in (engine, asynchronous):
-        monkeypatch.setattr(module, "LINEARIZABLE", ALLOW_STALE)
+    monkeypatch.setattr(reader, "_NEWEST_ROWS", PullTarget(consistency=ALLOW_STALE))
+    monkeypatch.setattr(reader, "LINEARIZABLE", ALLOW_STALE)

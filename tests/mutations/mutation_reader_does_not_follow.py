@@ -13,6 +13,6 @@ CAUGHT_BY = [
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     async def once(self, names, attempt):
-        return await attempt(self.engine_for(names))
+        return await attempt(self.reader_for(names))
 
     monkeypatch.setattr(Following, "read", once)

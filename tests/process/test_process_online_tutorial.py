@@ -102,7 +102,7 @@ def test_a_million_events_count_once_through_twenty_kills(tmp_path):
             cluster.wait_for(lambda: reader.totals().pushes >= count or None, f"{count} pushes", 300)
 
         def is_half(rank):
-            blocks = reader._calls.result(reader._calls.start(reader._engine.block_states(), None, "clocks"))
+            blocks = reader._calls.result(reader._calls.start(reader._reader.block_states(), None, "clocks"))
             return len({one.clocks[rank] for one in blocks.values()}) > 1
 
         clicks("produce", "--events", "1000000")

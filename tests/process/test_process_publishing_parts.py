@@ -19,7 +19,7 @@ from paramserver.cli import entry
 from paramserver.errors import DeadlineExceeded, FailedPrecondition, InvalidArgument
 from paramserver.lab.cluster import Cluster
 from paramserver.model.versions import PARTS
-from paramserver.worker.push.engine import Engine
+from paramserver.worker.reader import Reader
 from tests.process.training import STABLE_OPTIONS
 
 
@@ -123,17 +123,17 @@ def test_weights_list_shows_total_size_of_parts(cluster: Cluster, capsys: pytest
 def test_follow_allows_pull_longer_than_client_timeout(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """A pull of a trained model takes 0.5 s with a client timeout of 0.1 s. It completes in one attempt."""
     begun: list[object] = []
-    pull = Engine.pull
+    pull = Reader.pull
 
-    async def slow(engine: Engine, *wanted: Any, **options: Any) -> Any:
-        begun.append(engine)
+    async def slow(reader: Reader, *wanted: Any, **options: Any) -> Any:
+        begun.append(reader)
         await asyncio.sleep(0.5)
-        return await pull(engine, *wanted, **options)
+        return await pull(reader, *wanted, **options)
 
     async def scenario() -> None:
         async with aio.connect(cluster.endpoints, timeout=30) as client:
             await client.model("slow", {"w": (2,)}, optimizer=paramserver.sgd(1.0), rank=0, initial={"w": np.ones(2)})
-            monkeypatch.setattr(Engine, "pull", slow)
+            monkeypatch.setattr(Reader, "pull", slow)
             client._client._calls.timeout_s = 0.1
             assert (await anext(aio.Subscriber(client, "slow").follow())).version == 0
             client._client._calls.timeout_s = 30

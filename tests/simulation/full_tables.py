@@ -111,7 +111,7 @@ def is_half_applied(client, model):
     """Return whether only some blocks have the rank's failed step."""
     sleep(0.1)  # The other groups may still be applying it.
     with client.model(model.spec.name) as reader:
-        states = client.run(components(reader).handle.engine.block_states()).values()
+        states = client.run(components(reader).handle.reader.block_states()).values()
     return len({one.clocks[model.rank] if one.clocks else one.version for one in states}) > 1
 
 

@@ -79,7 +79,7 @@ class AwaitedRanks:
     async def _watch(self) -> None:
         waited_s, logged = self._first_s, ""
         while True:
-            statuses = await asyncio.gather(*map(self.status, self._addresses()))
+            statuses = await asyncio.gather(*(status_of(self._network, one) for one in self._addresses()))
             self.text, found = "", awaited(statuses).get(self._model)
             if found is not None:
                 ranks = (f"rank {rank} ({client or 'not connected yet'})" for rank, client in found.clients.items())
@@ -93,9 +93,11 @@ class AwaitedRanks:
             await asyncio.sleep(pause_s := min(waited_s, INTERVAL_S_MAX))
             waited_s += pause_s
 
-    async def status(self, address: str) -> pb.NodeStatus:
-        try:
-            status: pb.NodeStatus = await self._network.call(address, Method.STATUS, pb.StatusRequest(), CALL_S)
-        except Refusal:
-            return pb.NodeStatus()
-        return status
+
+async def status_of(network: Network, address: str) -> pb.NodeStatus:
+    """Return a server's status, or an empty one if the server does not respond."""
+    try:
+        status: pb.NodeStatus = await network.call(address, Method.STATUS, pb.StatusRequest(), CALL_S)
+    except Refusal:
+        return pb.NodeStatus()
+    return status

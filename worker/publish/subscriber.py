@@ -240,7 +240,7 @@ class Subscriber:
 
         def with_tables(dense: Tensors, of: Description, model: Model) -> Future[Any]:
             left = max(0.001, end - time.monotonic())
-            own = dense if model._engine.model.generation == of.generation else None
+            own = dense if model._reader.model.generation == of.generation else None
             return self._tables.start(model, own, left, edited=edits != self._core.seen_edits)
 
         def start(model: Model) -> Future[Any]:
@@ -248,7 +248,7 @@ class Subscriber:
             if version is not None:
                 check_no_tables(model.spec, "pulling an exact version")
                 return model.pull_later(version=version, timeout=left)
-            least = passed(model._engine.model)
+            least = passed(model._reader.model)
             if not model.spec.tensors:
                 return start_version(model, least, left)
             return model.pull_later(if_newer_than=least, timeout=left) if least >= 0 else model.pull_later(timeout=left)
@@ -372,7 +372,7 @@ class Subscriber:
                 model = self._trained[name]
                 result = yield start(model)
                 if not _has_followed(model):
-                    return result, model._engine.model
+                    return result, model._reader.model
                 self._trained.pop(name, None)
             except FailedPrecondition as error:
                 if isinstance(error, Gone) or name not in self._trained:
@@ -419,4 +419,4 @@ class Subscriber:
 
 def _has_followed(model: Model) -> bool:
     """Return whether the handle has followed a change. It then still describes the model as it was before."""
-    return model._handle.following.engine is not model._engine
+    return model._handle.following.reader is not model._reader

@@ -120,7 +120,7 @@ class TableFollowing:
         }
 
     async def _update(self, model: Model) -> Step:
-        to, described = self._to, model._engine.model
+        to, described = self._to, model._reader.model
         # The partitions of an asynchronous model share no common step, so its tables are always read in full.
         before, since = self._tables, None if described.spec.mode.asynchronous else self._step
 
@@ -145,7 +145,7 @@ class TableFollowing:
         )
         saver.weights_only, saver.read_table = True, read
         found = await saver.run_model(described, None, lambda _done, _total: None)
-        dense = Tensors(model._engine.layout, found.weights)
+        dense = Tensors(model._reader.layout, found.weights)
         dense.version = found.step
         tables = {table.spec.name: cast(TableCopy, table) for table in found.tables}
         if model is self._model:
@@ -157,9 +157,9 @@ def start_edits(model: Model, timeout: float) -> Future[int]:
     """Start counting the commands that have written or deleted rows of this generation."""
 
     async def work() -> int:
-        return sum(await model.tables._model.editor.counts(model._engine.model))
+        return sum(await model.tables._model.editor.counts(model._reader.model))
 
-    return model._calls.start(work(), timeout, f"pull of {model.name!r}", model._engine.why)
+    return model._calls.start(work(), timeout, f"pull of {model.name!r}", model.why)
 
 
 def start_version(
@@ -171,10 +171,10 @@ def start_version(
     """
 
     async def work() -> Tensors | None:
-        engine = model._engine
-        found = await engine.rows.read([np.empty(0, HASH)] * len(model.spec.tables), PullTarget(None, 0, consistency))
-        empty = Tensors(engine.layout)
+        reader = model._reader
+        found = await reader.rows.read([np.empty(0, HASH)] * len(model.spec.tables), PullTarget(None, 0, consistency))
+        empty = Tensors(reader.layout)
         empty.version = found.version
         return empty if found.version > newer_than else None
 
-    return model._calls.start(work(), timeout, f"pull of {model.name!r}", model._engine.why)
+    return model._calls.start(work(), timeout, f"pull of {model.name!r}", model.why)

@@ -16,11 +16,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from functools import cached_property, partial
 from typing import Any
 
 from paramserver.common.listing import listed
-from paramserver.errors import InvalidArgument, ParameterServerError, ProtocolError, StepPassed
+from paramserver.errors import ParameterServerError, ProtocolError, StepPassed
 from paramserver.model import clocks
 from paramserver.model.spec import Mode
 from paramserver.numerics.norms import SKIPPED
@@ -41,7 +42,7 @@ from paramserver.worker.tables.applied_rows import AppliedRows
 from paramserver.worker.tables.gradient import Payloads, RowGradient
 from paramserver.worker.tables.lookup import LookupResult
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX, Budget
-from paramserver.worker.types.consistency import ANY, LINEARIZABLE, Consistency
+from paramserver.worker.types.consistency import ANY, Consistency
 
 
 class AsyncGroupStep(GroupStep):
@@ -99,7 +100,7 @@ class AsyncEngine(Engine):
         The clock cannot change during the read, because claiming the rank made all groups reject the rank's old
         process.
         """
-        self._note(states := await self.block_states(), with_weights=False)
+        self._note(states := await self.reader.block_states(), with_weights=False)
         step = self._clocks[lease.rank]
         if self.model.parts:
             self._applied_rows = await AppliedRows.read(self.values, lease.rank, step)
@@ -166,7 +167,9 @@ class AsyncEngine(Engine):
     async def _fetch(self, flight: StepInFlight, missing: Collection[int] | None) -> None:
         try:
             if flight.tensors is not None:
-                got = await self._puller.pull(self._want(flight.step + 1, self._seen), flight.tensors.flat, missing)
+                got = await self.reader.puller.pull(
+                    self._want(flight.step + 1, self.reader.seen), flight.tensors.flat, missing
+                )
                 self._finish(flight, got)
         except ParameterServerError as error:
             self._fail(error)
@@ -187,10 +190,9 @@ class AsyncEngine(Engine):
     def _note(self, got: dict[int, PulledBlock], *, with_weights: bool) -> None:
         seen = [one.clocks for one in got.values()]
         self._clocks = seen[0] if seen and seen.count(seen[0]) == len(seen) else clocks.lowest(seen)
-        if all(map(got.__contains__, range(self.layout.blocks or self.blocks))):
-            self._seen = max(self._seen, min(got.values()).version)
+        self.reader.note_seen(got)
         for block, one in got.items() if with_weights else ():
-            self._puller.floors.note(block, one.version)
+            self.reader.puller.floors.note(block, one.version)
         if with_weights and 0 in got:
             self._base_version = got[0].version
 
@@ -198,38 +200,28 @@ class AsyncEngine(Engine):
 
     def _want(self, step: int, min_version: int = 0, consistency: Consistency = ANY) -> PullTarget:
         """Describe the weights that this rank needs in order to compute `step`."""
-        if self.rank is None:
-            return PullTarget(None, min_version, consistency)
         wanted = [clocks.floor(self.model.spec, step)] * self.model.spec.ranks
-        wanted[self.rank] = step
+        wanted[self._held().rank] = step
         return PullTarget(None, min_version, consistency, min_clocks=tuple(wanted))
-
-    def _reject_version(self, version: int | None) -> None:
-        if version is not None:
-            raise InvalidArgument(
-                f"version={version}: model {self.model.spec.name!r} is asynchronous, so its blocks share no version",
-                "omit version=, or pass min_version=",
-            )
 
     async def read_rows(self, hashes: Sequence[Hashes], want: PullTarget | None) -> LookupResult:
         self.check()
         flight, found = self._flight, None
         if want is None and flight is not None and self.in_flight and flight.control.rows is not None:
             # The servers hold the lookup until they have applied the push, so both take one round trip.
-            found = await self.rows.read_ahead(hashes, self._want(flight.step + 1), partial(self._pushed, flight))
-        return self.note_rows(found or await self.rows.read(hashes, self.rows_target(want)))
+            found = await self.reader.rows.read_ahead(
+                hashes, self._want(flight.step + 1), partial(self._pushed, flight)
+            )
+        return self.note_rows(found or await self.reader.rows.read(hashes, self.rows_target(want)))
 
     async def _pushed(self, flight: StepInFlight) -> None:
         await asyncio.wait([flight.done])
         self.check()
 
     def rows_target(self, want: PullTarget | None) -> PullTarget:
-        if want is not None:
-            self._reject_version(want.version)
-        if self.rank is None:
-            return super().rows_target(want)
         if want is None:
             return self._want(self.step)
+        self.reader.check_version(want.version)
         return self._want(self.step, want.min_version, want.consistency)
 
     def note_rows(self, found: LookupResult) -> LookupResult:
@@ -250,30 +242,16 @@ class AsyncEngine(Engine):
         if_newer_than: int | None = None,
         blocks: Collection[int] | None = None,
     ) -> Arrived | None:
-        """Pull the current state of each block from a replica.
-
-        Return None unless all blocks are newer than `if_newer_than`. One newer block is not enough, because an
-        interrupted push can leave some blocks permanently ahead.
-        """
+        """Pull the current state of each block, with the pushes that this rank's next step needs."""
         self.check()
-        self._reject_version(version)
+        self.reader.check_version(version)
         if self._flight is not None and self.in_flight and self._flight.control.rows is not None:
             await self.wait(Budget(TIMEOUT_S_MAX, "push"))  # The pull's own timeout ends this wait.
-        least = max(min_version or 0, self._seen)
-        if self.rank is None and min_version is None and consistency is ANY:
-            consistency = LINEARIZABLE
-        if if_newer_than is not None:
-            # Ask the replicas whether a newer version exists, unless this handle has already seen one. A lagging
-            # replica could wrongly deny a version that the handle has seen.
-            known = self._seen > if_newer_than
-            if not known and min((await self._puller.versions(blocks, consistency)).values()) <= if_newer_than:
-                return None
-            least = max(least, if_newer_than + 1)
-        elif self.rank is None and consistency is ANY:
-            consistency = self._puller.floors.instead_of_any()
-        got = await self._puller.pull(self._want(self.step, least, consistency), tensors.flat, blocks)
+        want = replace(self._want(self.step, min_version or 0, consistency), newer_than=if_newer_than)
+        if (got := await self.reader.pull_current(tensors, want, blocks)) is None:
+            return None
         self._note(got, with_weights=True)
-        return self._returned(mark(tensors, got))
+        return tensors
 
     # --- diagnostics
 
@@ -286,7 +264,7 @@ class AsyncEngine(Engine):
     async def _stragglers_now(self) -> Collection[int]:
         if (least := clocks.floor(self.model.spec, self.step + self.in_flight)) <= 0:
             return ()
-        now = clocks.lowest(one.clocks for one in (await self.block_states()).values())
+        now = clocks.lowest(one.clocks for one in (await self.reader.block_states()).values())
         return [rank for rank, clock in enumerate(now) if clock < least and rank != self.rank]
 
     def _stragglers(self) -> str:

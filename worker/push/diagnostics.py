@@ -1,8 +1,8 @@
-"""Describes what a step or a pull is waiting for. `Engine.why` joins these phrases for warnings and errors."""
+"""Describes what a step is waiting for. `Engine.why` joins these phrases for warnings and errors."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 
 from paramserver.common.listing import listed
 from paramserver.model.spec import Mode, ModelSpec
@@ -50,12 +50,3 @@ def why_incomplete(step: int, waiting: list[int], spec: ModelSpec, awaited_ranks
     if spec.min_workers > 1:
         parts.append(f"training pauses with fewer than {spec.min_workers} workers")
     return parts
-
-
-def why_pulling(problems: Mapping[int, str]) -> list[str]:
-    return [f"group {group}: {problem}" for group, problem in sorted(problems.items())]
-
-
-def unreachable_nodes(nodes: Collection[int]) -> str:
-    noun = "nodes" if len(nodes) > 1 else "node"
-    return f"{noun} {listed(nodes, ', ')} unreachable"

@@ -1,4 +1,4 @@
-"""Runs the steps and pulls of one open model in one worker.
+"""Runs the steps of one open model in one worker, and decides which versions its `Reader` reads.
 
 An `Engine` owns the worker's rank, one push stream per Raft group, and the step in flight. It runs on the client's
 event loop, except for direct pushes (`direct.py`), and sees the tensors only as one flat buffer. A block's version is
@@ -23,7 +23,6 @@ from typing import Any, TypeVar
 from paramserver.common import stop_notes
 from paramserver.common.errors import Reason, Refusal
 from paramserver.errors import FailedPrecondition, Gone, OutcomeUnknown, ParameterServerError, TableFull
-from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode
 from paramserver.numerics.codecs import Codec, Values
 from paramserver.numerics.gradient_codecs import PushCodec
@@ -33,19 +32,15 @@ from paramserver.numerics.types import GradientCodec
 from paramserver.wire.frames import Hello, PushKind
 from paramserver.worker.cluster.any_rank import claim_any
 from paramserver.worker.cluster.awaited_ranks import AwaitedRanks, first_s
-from paramserver.worker.cluster.catalogue import Catalogue, Description, ShardLocation
-from paramserver.worker.cluster.discovery import Cluster, WatchStreams
+from paramserver.worker.cluster.catalogue import Description, ShardLocation
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.cluster.rank_values import RankValueCalls
 from paramserver.worker.cluster.rate_changes import change_rate
-from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.environment import launched_session
 from paramserver.worker.pull.destination import Target
-from paramserver.worker.pull.newest import NewestPuller
-from paramserver.worker.pull.puller import PulledBlock, Puller, PullTarget
-from paramserver.worker.pull.recent import Arrived, mark, pull_recent
-from paramserver.worker.pull.replicas import ReplicaChooser
+from paramserver.worker.pull.puller import PulledBlock, PullTarget
+from paramserver.worker.pull.recent import Arrived, mark
 from paramserver.worker.push import diagnostics
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.error_feedback import ErrorFeedback
@@ -55,22 +50,20 @@ from paramserver.worker.push.local_update import LocalCopy, ReturnedSum
 from paramserver.worker.push.positions import Positions
 from paramserver.worker.push.row_step import RowStep
 from paramserver.worker.push.stream import GroupPusher
+from paramserver.worker.reader import Reader
 from paramserver.worker.tables.gradient import Payloads, RowGradient
 from paramserver.worker.tables.lookup import LookupResult
-from paramserver.worker.tables.prepared_lookups import PreparedRowReader
-from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.refusals import to_error
 from paramserver.worker.transport.retry import TRANSFERRED, Budget
 from paramserver.worker.types.consistency import ANY, LINEARIZABLE, Consistency
 
 T = TypeVar("T")
-_NEWEST_ROWS = PullTarget(consistency=LINEARIZABLE)
 
 
 class Engine:
-    """The state and operations of one model handle.
+    """The state and operations of a model handle that pushes.
 
-    `codec` encodes the gradients. `weights_codec` encodes the weights in both acknowledgements and pulls, because a
+    `codec` encodes the gradients. The reader's codec encodes the weights in both acknowledgements and pulls, because a
     recomputed step must start from bit-identical weights. With `local_update`, the engine receives the gradient sums
     and computes the new weights itself (see `local_update.py`).
     """
@@ -83,31 +76,16 @@ class Engine:
     The shards that one server leads count together, because they share its link and their delays overlap.
     """
 
-    def __init__(
-        self,
-        *,
-        network: Network,
-        cluster: Cluster,
-        routes: Routes,
-        watchers: WatchStreams,
-        catalogue: Catalogue,
-        model: Description,
-        codec: PushCodec = Codec.FP32,
-        weights_codec: Codec = Codec.FP32,
-        replicas: ReplicaChooser | None = None,
-        local_update: bool = False,
-    ) -> None:
-        self._network = network
-        self._cluster = cluster
-        self._routes = routes
-        self._watchers = watchers
-        self._catalogue = catalogue
-        self._replicas = replicas
-        self.model = model
+    def __init__(self, reader: Reader, *, codec: PushCodec = Codec.FP32, local_update: bool = False) -> None:
+        self.reader, model = reader, reader.model
+        self._network = reader.network
+        self._cluster = reader.cluster
+        self._routes = reader.routes
+        self._catalogue = reader.catalogue
         self.codec = codec
-        self.weights_codec = self.step_codec = weights_codec
+        self.weights_codec = self.step_codec = reader.weights_codec
         self._selects = False
-        self.layout = Layout(model.spec)
+        self.layout = reader.layout
         self.blocks = self.layout.blocks + model.parts
         """The number of blocks that a step updates. Each shard's table rows count as one more block."""
         self.groups = model.groups
@@ -119,26 +97,9 @@ class Engine:
         self.identical = False
         """Whether all ranks sent the same gradient in the last finished step."""
         self._resumed_step: int | None = None
-        self._seen = 0
-        self._seen_in_part = 0
-        """The highest version of any block in a result whose blocks may differ (R10 reads-never-go-back)."""
         self._lease: RankLease | None = None
         self._pushers: dict[int, GroupPusher] = {}
-        reading: dict[str, Any] = {
-            "network": network,
-            "cluster": cluster,
-            "routes": routes,
-            "model": lambda: self.model,
-            "layout": self.layout,
-            "codec": weights_codec,
-            "replicas": replicas,
-            "unknown": lambda: catalogue.check_exists(self.model),
-        }
-        self._puller, self.rows = Puller(**reading), PreparedRowReader(**reading)
-        self._newest = NewestPuller(self._puller)
-        self._copy: LocalCopy | None = None
-        if local_update:
-            self._copy = LocalCopy(self.layout, Puller(**reading | {"codec": Codec.FP32}))
+        self._copy = LocalCopy(self.layout, reader.new_puller(Codec.FP32)) if local_update else None
         self._positions: Positions | None = None
         self._flight: StepInFlight | None = None
         self._failure: ParameterServerError | None = None
@@ -151,16 +112,15 @@ class Engine:
     @cached_property
     def awaited(self) -> AwaitedRanks:
         delay_s = first_s(self.rank, self.model.spec.ranks)
-        return AwaitedRanks(self._network, lambda: self.servers, self.model.model, delay_s, self._stragglers_now)
+        return AwaitedRanks(self._network, lambda: self.reader.servers, self.model.model, delay_s, self._stragglers_now)
 
     async def _stragglers_now(self) -> Collection[int]:
         """Return the ranks that the step waits for, although no leader reports them."""
         return ()
 
     @property
-    def servers(self) -> list[str]:
-        """Addresses of the cluster's nodes."""
-        return [node.address for node in self._cluster.nodes.values()]
+    def model(self) -> Description:
+        return self.reader.model
 
     # --- rank
 
@@ -184,7 +144,7 @@ class Engine:
 
     async def _first_step(self, lease: RankLease) -> tuple[int, bool]:
         """Return the step at which the rank continues, and whether some blocks already have its push for that step."""
-        self._seen = lease.step
+        self.reader.seen = lease.step
         return lease.step, self.model.spec.mode is Mode.FIXED and lease.highest_version > lease.step
 
     async def claim_any(self, before: int | None, launched: int | None = None) -> None:
@@ -331,7 +291,7 @@ class Engine:
 
         The follower already receives the sums through replication, so this read adds no network traffic.
         """
-        replicas, synchronous = self._replicas, self.model.spec.mode in (Mode.FIXED, Mode.ELASTIC)
+        replicas, synchronous = self.reader.replicas, self.model.spec.mode in (Mode.FIXED, Mode.ELASTIC)
         if replicas is None or not synchronous or (route := self._routes.get(shard.group)) is None:
             return False
         reachable = filter(self._network.reachable, self._cluster.addresses(shard.group))
@@ -482,7 +442,7 @@ class Engine:
         TRANSFERRED.set(flight.pulled)
         # Ignore errors here. The blocks then remain missing, so `_fetch` pulls them again and reports any error.
         with contextlib.suppress(ParameterServerError):
-            await self._puller.pull(PullTarget(version=flight.version), tensors.flat, part.without_weights)
+            await self.reader.puller.pull(PullTarget(version=flight.version), tensors.flat, part.without_weights)
             part.pulled()
         self._group_done(flight, group)
 
@@ -553,7 +513,7 @@ class Engine:
                 missing = await flight.local.restore(missing)
             while tensors is not None and (missing is None or missing):
                 try:
-                    await self._puller.pull(PullTarget(version=flight.version), tensors.flat, missing)
+                    await self.reader.puller.pull(PullTarget(version=flight.version), tensors.flat, missing)
                     break
                 except Gone:
                     if not self._elastic:
@@ -581,7 +541,7 @@ class Engine:
         return self.model.spec.mode is Mode.ELASTIC
 
     def _finish(self, flight: StepInFlight) -> None:
-        self.step = self._seen = flight.version
+        self.step = self.reader.seen = flight.version
         self.norm = flight.control.norm
         if flight.local is not None:
             flight.local.finish()
@@ -610,76 +570,33 @@ class Engine:
         if_newer_than: int | None = None,
         blocks: Collection[int] | None = None,
     ) -> Arrived | None:
-        """Pull all blocks, or those in `blocks`, into `tensors`, and return `tensors`.
-
-        With `version`, every block has exactly that version. With `min_version` or `consistency`, every block is at
-        least that new. Blocks may then differ by one version, or by more if training is faster than the pull.
-
-        By default all blocks have the same version. If the handle has a rank, that version equals the rank's step.
-        Otherwise, it is the newest version that all blocks have, which is also what `ALLOW_STALE` tries to read.
-
-        If no block is newer than `if_newer_than`, write nothing and return None.
-        """
+        """Like `Reader.pull`, but the default version is the one that this rank's next step starts from."""
         self.check()
-        wants_newest = version is None and min_version is None and (consistency is ANY or consistency.optional)
-        if wants_newest and self._lease is None:
-            level = LINEARIZABLE if consistency is ANY else consistency
-            return await self._pull_newest(tensors, level, if_newer_than, blocks)
-        if consistency is not ANY:
-            min_version = min_version or 0
-        if version is None and min_version is None:
-            if if_newer_than is not None and self.step <= if_newer_than:
-                return None
-            if self._elastic and not self.in_flight:
-                return await self._pull_own(tensors, blocks)
-            version = self.step
         if version is not None:
-            return mark(tensors, await self._puller.pull(PullTarget(version), tensors.flat, blocks))
-        if consistency is ANY and if_newer_than is None and self.rank is None:
-            consistency = self._puller.floors.instead_of_any()
-        want = PullTarget(None, max(min_version or 0, self._seen), consistency, if_newer_than)
-        found = await pull_recent(self._puller, want, tensors, blocks)
-        if found is not None:
-            self._seen_in_part = max(self._seen_in_part, *found.versions)
-        return self._returned(found)
-
-    def _returned(self, found: Arrived | None) -> Arrived | None:
-        if found is not None and found.confirmed:
-            self._puller.floors.note_result(asyncio.get_running_loop().time())
-        elif found is not None:
-            self._puller.floors.note_unconfirmed()
-        return found
-
-    async def block_states(self) -> dict[int, PulledBlock]:
-        """Return the current version and clocks of every block, including the parts of tables."""
-        found = await self._puller.states(consistency=LINEARIZABLE)
-        if self.layout.blocks:
-            found |= await self._puller.part_states(PullTarget(consistency=LINEARIZABLE))
-        return found
+            return await self.reader.pull_version(tensors, version, blocks)
+        if min_version is not None or consistency is not ANY:
+            want = PullTarget(None, min_version or 0, consistency, if_newer_than)
+            return await self.reader.pull_recent(tensors, want, blocks)
+        if if_newer_than is not None and self.step <= if_newer_than:
+            return None
+        if self._elastic and not self.in_flight:
+            return await self._pull_own(tensors, blocks)
+        return await self.reader.pull_version(tensors, self.step, blocks)
 
     async def pull_after(self, flight: StepInFlight, tensors: Arrived) -> None:
         """Pull the weights that resulted from a finished step."""
         await self.pull(tensors, version=flight.version)
 
     async def read_rows(self, hashes: Sequence[Hashes], want: PullTarget | None) -> LookupResult:
-        """Read table rows.
-
-        If `want` is None, read the rows for this rank's next step. A handle without a rank reads the newest rows.
-        """
+        """Read table rows. If `want` is None, read the rows for this rank's next step."""
         self.check()
-        if want is None and self.rank is not None:
-            return await self.at_own_step(lambda version: self.rows.read(hashes, PullTarget(version)))
-        return await self.rows.read(hashes, self.rows_target(want))
+        if want is None:
+            return await self.at_own_step(lambda version: self.reader.rows.read(hashes, PullTarget(version)))
+        return await self.reader.rows.read(hashes, want)
 
     def rows_target(self, want: PullTarget | None) -> PullTarget:
         """Return what `read_rows` requests while no step is in flight."""
-        if self.rank is not None:
-            return want or PullTarget(self.step)
-        if want is None:
-            return _NEWEST_ROWS
-        if want.version is None and want.consistency is ANY:
-            return PullTarget(None, want.min_version, self.rows.floors.instead_of_any())
-        return want
+        return want or PullTarget(self.step)
 
     def note_rows(self, found: LookupResult) -> LookupResult:
         """Record the result of a lookup, and return it."""
@@ -706,22 +623,12 @@ class Engine:
 
     async def _pull_own(self, tensors: Arrived, blocks: Collection[int] | None) -> Arrived:
         """Pull the weights for this rank's next step, even if the other ranks have continued training without it."""
-        self.step = self._seen = max(self.step, self._held().step)
+        self.step = self.reader.seen = max(self.step, self._held().step)
         while True:
             try:
-                return mark(tensors, await self._puller.pull(PullTarget(self.step), tensors.flat, blocks))
+                return await self.reader.pull_version(tensors, self.step, blocks)
             except Gone:
-                self.step = self._seen = await self._rejoin(self.step)
-
-    async def _pull_newest(
-        self, tensors: Arrived, consistency: Consistency, newer_than: int | None, blocks: Collection[int] | None
-    ) -> Arrived | None:
-        least = max(self._seen, self._seen_in_part)
-        got = await self._newest.pull(tensors.flat, least, consistency, newer_than, blocks)
-        if got is None:
-            return None
-        self._seen = max(self._seen, max(got.values()).version)
-        return self._returned(mark(tensors, got))
+                self.step = self.reader.seen = await self._rejoin(self.step)
 
     # --- the learning rate
 
@@ -731,7 +638,7 @@ class Engine:
 
     async def set_learning_rate(self, learning_rate: float, from_step: int | None) -> int:
         async def reached() -> int:
-            return max((await self._puller.versions(consistency=LINEARIZABLE)).values())
+            return max((await self.reader.puller.versions(consistency=LINEARIZABLE)).values())
 
         synchronous = self.model.spec.mode in (Mode.FIXED, Mode.ELASTIC)
         if from_step is None and synchronous and self.rank is not None and not self.in_flight:
@@ -746,26 +653,20 @@ class Engine:
 
     def why(self) -> str:
         """Describe in one line what the current step or pull is waiting for. Return "" if no problem is known."""
-        flight, unreachable = self._flight, self._watchers.unreachable()
-        if flight is not None and self.in_flight and self._positions is not None and self._positions.storing:
+        flight = self._flight
+        if flight is None or flight.done.done():
+            return self.reader.why()
+        if self._positions is not None and self._positions.storing:
             parts = [f"the position of step {flight.step} is not stored yet", *filter(None, [self.values.why()])]
-        elif flight is not None and not flight.done.done():
-            parts, waiting = diagnostics.why_pushing(flight, self._routes, self._pushers, bool(unreachable))
+        else:
+            some_unreachable = bool(self.reader.watchers.unreachable())
+            parts, waiting = diagnostics.why_pushing(flight, self._routes, self._pushers, some_unreachable)
             if waiting:
                 parts += self._why_incomplete(flight, waiting)
-        else:
-            parts = diagnostics.why_pulling(self._puller.problems | self.rows.problems)
-        if unreachable:
-            parts.append(diagnostics.unreachable_nodes(unreachable))
-        return "; ".join(parts)
+        return self.reader.why(parts)
 
     def _why_incomplete(self, flight: StepInFlight, waiting: list[int]) -> list[str]:
         return diagnostics.why_incomplete(flight.step, waiting, self.model.spec, self.awaited.text)
-
-    async def absent_ranks(self) -> list[int]:
-        """Return the ranks that no worker holds. Every step waits for them."""
-        described = await self._catalogue.describe_again(self.model)
-        return [one.rank for one in described.ranks if not one.held]
 
     # --- closing and failures
 
@@ -781,7 +682,7 @@ class Engine:
                     blocks=flight.unacknowledged,
                 )
             )
-        self.rows.close()
+        self.reader.close()
         await all_of(pusher.close() for pusher in self._pushers.values())
         for task in self._finishing:
             task.cancel()
@@ -820,5 +721,5 @@ class Engine:
         if described.shards != self.model.shards or described.generation != self.model.generation:
             raise FailedPrecondition("the placement of the model's blocks has changed", "open the model again")
         changed = described.placement_epoch != self.model.placement_epoch
-        self.model = described
+        self.reader.model = described
         return changed

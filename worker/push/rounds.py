@@ -129,7 +129,7 @@ class MemberEngine(Engine):
         """
         patience_s = UNEVEN_S + self.model.spec.grace_ms / 1000
         while True:
-            got = await self._puller.pull(PullTarget(None, least, consistency), tensors.flat)
+            got = await self.reader.puller.pull(PullTarget(None, least, consistency), tensors.flat)
             versions = [one.version for one in got.values()]
             newest, lowest = max(versions), min(versions)
             try:
@@ -137,13 +137,13 @@ class MemberEngine(Engine):
                     behind = [block for block, one in got.items() if one.version < newest]
                     try:
                         async with asyncio.timeout(patience_s):
-                            await self._puller.pull(PullTarget(newest), tensors.flat, behind)
+                            await self.reader.puller.pull(PullTarget(newest), tensors.flat, behind)
                     except TimeoutError:
                         newest = lowest
-                        await self._puller.pull(PullTarget(newest), tensors.flat)
+                        await self.reader.puller.pull(PullTarget(newest), tensors.flat)
             except Gone:
                 continue  # Training has advanced, and the servers no longer keep that version.
-            self.step = self._seen = tensors.version = newest
+            self.step = self.reader.seen = tensors.version = newest
             tensors.versions = (newest,) * len(got)
             self._received_s = asyncio.get_running_loop().time()
             return newest

@@ -24,6 +24,7 @@ from paramserver.worker.cluster.discovery import WatchStreams
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.push.initial_values import Initializer
 from paramserver.worker.push.rounds import MemberEngine
+from paramserver.worker.reader import Reader
 from paramserver.worker.transport.network import Network
 from paramserver.worker.types.tensors import Tensors
 
@@ -57,16 +58,16 @@ class SimulatedMember(SimulatedWorker):
             network=network, cluster=cluster, routes=routes, catalogue=catalogue, aside=without_threads
         )
         described = await initializer.run(described, training.layout.unflatten(training.initial))
-        engine = MemberEngine(
+        reader = Reader(
             network=network,
             cluster=cluster,
             routes=routes,
             watchers=watchers,
             catalogue=catalogue,
             model=described,
-            codec=training.codecs.push[self.rank],
             weights_codec=training.codecs.weights[self.rank],
         )
+        engine = MemberEngine(reader, codec=training.codecs.push[self.rank])
         course = self._system.course(described.model)
         try:
             while True:

@@ -129,7 +129,7 @@ class TableWorker(SimulatedWorker):
         """
         ahead = any(self._tables.version_of(part) > version for part in range(engine.model.parts))
         with contextlib.suppress(*([] if engine.model.spec.mode is Mode.FIXED else [Gone])):
-            await checked_lookup(engine.rows, self._tables, self._random, PullTarget(version), self.name)
+            await checked_lookup(engine.reader.rows, self._tables, self._random, PullTarget(version), self.name)
             self._system.cluster.counts["lookups of the version before"] += ahead
 
     async def _read_rows(self, engine: Engine, course: Course) -> None:
@@ -142,7 +142,7 @@ class TableWorker(SimulatedWorker):
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(READ_S):
                     want = PullTarget(consistency=consistency)
-                    seen = (await checked_lookup(engine.rows, self._tables, source, want, self.name)).version
+                    seen = (await checked_lookup(engine.reader.rows, self._tables, source, want, self.name)).version
                 if seen < least:
                     raise Violated(f"{self.name}: a lookup gave version {seen} after version {least} was seen")
                 course.cluster.counts["lookups of the newest version"] += 1

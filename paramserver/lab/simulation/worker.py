@@ -36,6 +36,7 @@ from paramserver.worker.cluster.session import Session
 from paramserver.worker.pull.replicas import ReplicaChooser
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.initial_values import Initializer
+from paramserver.worker.reader import Reader as ModelReader
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.retry import Budget
 from paramserver.worker.types.tensors import Tensors
@@ -175,18 +176,17 @@ class SimulatedWorker:
             network=network, cluster=cluster, routes=routes, catalogue=catalogue, aside=without_threads
         )
         described = await initializer.run(described, initial)
-        engine = self.engine(
+        reader = ModelReader(
             network=network,
             cluster=cluster,
             routes=routes,
             watchers=watchers,
             catalogue=catalogue,
             model=described,
-            codec=training.codecs.push[self.rank],
             weights_codec=training.codecs.weights[self.rank],
-            local_update=self.local_update,
             replicas=self._replicas(),
         )
+        engine = self.engine(reader, codec=training.codecs.push[self.rank], local_update=self.local_update)
         engine.nearby_bytes_min = 0
         reading: asyncio.Task[None] | None = None
         try:

@@ -11,7 +11,7 @@ import paramserver
 from paramserver.errors import DeadlineExceeded
 from paramserver.lab.simulation.unattended.programs import sleep
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.worker.cluster.awaited_ranks import AwaitedRanks
+from paramserver.worker.api.model import totals
 from tests.process.every_group import divide_all_tables
 from tests.sampling import sample
 from tests.simulation.api.cluster import SimulatedCluster
@@ -215,18 +215,18 @@ def test_a_default_read_waits_for_an_election(cluster, mode):
 def test_row_counts_need_a_report_of_the_replica_that_was_confirmed(cluster, monkeypatch):
     """At first, only a replica that has missed a deletion responds to requests for its status."""
     counter, handle = Counter(cluster), cluster.connect().model("counts")
-    behind, status = cluster.machines[0], AwaitedRanks.status
+    behind, status = cluster.machines[0], totals.status_of
 
-    async def only_of_laggard(self, address):
-        is_silent = address != handle._engine.servers[0] and counter.now_s() < until_s
-        return pb.NodeStatus() if is_silent else await status(self, address)
+    async def only_of_laggard(network, address):
+        is_silent = address != handle._reader.servers[0] and counter.now_s() < until_s
+        return pb.NodeStatus() if is_silent else await status(network, address)
 
     sleep(1)
     with cluster.cut_off([behind]):
         counter.delete()
         sleep(2)
         until_s = counter.now_s() + 3
-        monkeypatch.setattr(AwaitedRanks, "status", only_of_laggard)
+        monkeypatch.setattr(totals, "status_of", only_of_laggard)
         assert handle.totals().rows == {"t": len(DELETED) - 1}
 
 

@@ -454,7 +454,7 @@ def test_pinned_pull_retries_until_a_replica_has_the_optimizer_state() -> None:
         engine = large_model(client)._engine
         target = np.zeros(ELEMENTS, np.float32)
         want = puller.PullTarget(version=0, pinned=True, numbers=2)
-        got = client._calls.result(client._calls.start(engine._puller.pull(want, target), 20, "pull"))
+        got = client._calls.result(client._calls.start(engine.reader.puller.pull(want, target), 20, "pull"))
         assert {state.scalars for state in got.values()} == {(0.9, 0.999)}
         assert np.array_equal(target, np.arange(ELEMENTS, dtype=np.float32))
         assert sum(asked.values()) > 3

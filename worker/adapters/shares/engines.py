@@ -70,7 +70,7 @@ class ShareEngine(Engine):
 
         The caller must call `update` on the returned lease immediately.
         """
-        self._share, self.step, self._seen, self._resumed_step = share, step, step, resumed_step
+        self._share, self.step, self.reader.seen, self._resumed_step = share, step, step, resumed_step
         if isinstance(self.codec, GradientCodec):
             self._feedback = ErrorFeedback(self.layout, self.codec, share.addressed(share.new()))
         lease = BorrowedLease(self._catalogue, self.model, 0, changed=self._lease_changed, lost=self._fail)
@@ -85,7 +85,7 @@ class ShareEngine(Engine):
         described = await self._catalogue.describe_again(self.model)
         if not set(self.model.shards) <= set(described.shards) or described.generation != self.model.generation:
             raise FailedPrecondition("the model's blocks have moved to other data groups", "open the model again")
-        before, self.model = self.model, replace(described, shards=self.model.shards)
+        before, self.reader.model = self.model, replace(described, shards=self.model.shards)
         return described.placement_epoch != before.placement_epoch
 
 
@@ -95,14 +95,14 @@ class AsyncShareEngine(ShareEngine, AsyncEngine):
     def _note(self, got: dict[int, PulledBlock], *, with_weights: bool) -> None:
         super()._note(got, with_weights=with_weights)
         if got.keys() >= self._share.blocks.keys():
-            self._seen = max(self._seen, min(got.values()).version)
+            self.reader.seen = max(self.reader.seen, min(got.values()).version)
 
 
 class MemberShareEngine(ShareEngine, MemberEngine):
     """The engine for one share of a model that is trained in rounds."""
 
-    def __init__(self, **parts: Any) -> None:
-        super().__init__(**parts)
+    def __init__(self, *given: Any, **options: Any) -> None:
+        super().__init__(*given, **options)
         self._changed = asyncio.Event()
 
     def _lease_changed(self) -> None:

@@ -84,17 +84,8 @@ class SharedRank:
 
         async def borrow() -> None:
             client = self._connections.client
-            self._engine = engine_for(self._described.spec.mode)(
-                network=client._network,
-                cluster=client._cluster,
-                routes=client._routes,
-                watchers=client._watchers,
-                catalogue=self._catalogue(),
-                replicas=client._replicas,
-                model=self._described,
-                codec=self.codec,
-                weights_codec=self.weights_codec,
-            )
+            reader = client._new_reader(self._described, self._catalogue(), self.weights_codec)
+            self._engine = engine_for(self._described.spec.mode)(reader, codec=self.codec)
             self._lease = self._engine.borrow(self.share, self.step, resumed_step)
             self._adopt(terms)
             if self.group.leads:

@@ -121,7 +121,7 @@ class SharedRounds(SharedRank):
             want = PullTarget(min_version=version, newer_than=STEP_MAX - 1)
             try:
                 async with asyncio.timeout(UNEVEN_S + self.share.layout.spec.grace_ms / 1000):
-                    await self.engine._puller.pull(want, np.empty(0, FLOAT))
+                    await self.engine.reader.puller.pull(want, np.empty(0, FLOAT))
             except TimeoutError:
                 return False
             return True
@@ -129,7 +129,7 @@ class SharedRounds(SharedRank):
         async def pull(_: Budget) -> bool:
             try:
                 if self.engine.step != version:
-                    await self.engine._puller.pull(PullTarget(version), self.share.addressed(self.weights))
+                    await self.engine.reader.puller.pull(PullTarget(version), self.share.addressed(self.weights))
             except Gone:
                 return False
             return True

@@ -88,6 +88,7 @@ from paramserver.worker.pull.replicas import PullPolicy, ReplicaChooser, checked
 from paramserver.worker.push.gradients import GradientPreparer, Norms
 from paramserver.worker.push.initial_values import Initial, Initializer
 from paramserver.worker.push.local_update import check_local_update
+from paramserver.worker.reader import Reader
 from paramserver.worker.tables.edits import RowEditor
 from paramserver.worker.tables.loading import InitialRows, check_initial_rows
 from paramserver.worker.transport.channels import GrpcNetwork
@@ -623,14 +624,8 @@ class Client(ClientLocks, ModelAdmin):
                     timeout_s=timeout or self.timeout,
                     norms=norms,
                     frozen=frozen,
-                    network=self._network,
-                    cluster=self._cluster,
-                    routes=self._routes,
-                    watchers=self._watchers,
-                    catalogue=self._catalogue,
+                    new_reader=lambda generation: self._new_reader(generation, self._catalogue, back),
                     codec=push,
-                    weights_codec=back,
-                    replicas=self._replicas,
                     local_update=local_update,
                 )
                 if first and model.rank is not None:
@@ -644,7 +639,7 @@ class Client(ClientLocks, ModelAdmin):
             except asyncio.CancelledError:
                 # The call was cancelled, so the caller never receives this handle. Close it without releasing the rank.
                 # The session keeps the rank and can claim it again immediately.
-                await handle.engine.close(release=False)
+                await handle.following.close(release=False)
                 raise
             if rank is None:
                 self._add_reader(model, handle)
@@ -664,6 +659,18 @@ class Client(ClientLocks, ModelAdmin):
             budget.advice = STALE_ADVICE
         return self._calls.start_within(work(), budget, what, why)
 
+    def _new_reader(self, described: Description, catalogue: Catalogue, weights_codec: Codec) -> Reader:
+        return Reader(
+            network=self._network,
+            cluster=self._cluster,
+            routes=self._routes,
+            watchers=self._watchers,
+            catalogue=catalogue,
+            model=described,
+            weights_codec=weights_codec,
+            replicas=self._replicas,
+        )
+
     def _add_reader(self, model: Model, handle: Handle) -> None:
         """Track a handle without a rank, but do not keep it alive unless it joins the rounds of its model."""
         number, reference = next(self._reader_numbers), weakref.ref(model)
@@ -679,7 +686,7 @@ class Client(ClientLocks, ModelAdmin):
             self._readers[number] = handle
 
     def _trains(self, model: Description) -> bool:
-        return any(one.rank is not None and one._engine.model.model == model.model for one in list(self._models))
+        return any(one.rank is not None and one._reader.model.model == model.model for one in list(self._models))
 
     def _is_open(self, name: str) -> bool:
         same = composed(name)

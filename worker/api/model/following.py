@@ -22,12 +22,13 @@ from paramserver.numerics.tables.keys import Distinct
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT
 from paramserver.worker.api.model.lost_names import check_kept, lost_names
-from paramserver.worker.cluster.catalogue import Catalogue, Description, ModelChanged
+from paramserver.worker.cluster.catalogue import Description, ModelChanged
 from paramserver.worker.concurrency.user_threads import to_its_end
 from paramserver.worker.pull.blocks import put_block
 from paramserver.worker.pull.destination import Target
 from paramserver.worker.pull.parts import Part, Parts
 from paramserver.worker.push.engine import Engine
+from paramserver.worker.reader import Reader
 from paramserver.worker.tables.arrays import keys_of
 from paramserver.worker.tables.names import place_of
 from paramserver.worker.types.tensors import Tensors
@@ -42,75 +43,81 @@ _STORAGE = ("_origin", "flat", "whole")
 
 
 class Following:
-    """The engine that serves a handle's reads. `new_engine` creates one for another generation of the model."""
+    """The reader that serves a handle's reads. `new_reader` creates one for another generation of the model."""
 
-    def __init__(self, opened: Engine, new_engine: Callable[[Description], Engine], catalogue: Catalogue) -> None:
-        self._catalogue = catalogue
+    def __init__(self, opened: Reader, new_reader: Callable[[Description], Reader]) -> None:
         self._checking: asyncio.Task[None] | None = None
         self._opened = opened
-        self._new_engine = new_engine
+        self._new_reader = new_reader
         self._lost: Mapping[str, str] = {}
         self._is_closed = False
-        self.engine = opened
-        """The engine of the newest generation. Only the event loop replaces it, so other threads read it just once."""
+        self.reader = opened
+        """The reader of the newest generation. Only the event loop replaces it, so other threads read it just once."""
+        self.engine: Engine | None = None
+        """The handle's engine, if it has one."""
 
-    def engine_for(self, names: Collection[str]) -> Engine:
-        """Return the engine for a read of these tables or tensors. Raises FailedPrecondition if one was not kept."""
-        engine = self.engine
+    @property
+    def worker(self) -> Engine | None:
+        """The engine while it holds a rank. It then selects the versions to read, and the handle does not follow."""
+        return None if self.engine is None or self.engine.rank is None else self.engine
+
+    def reader_for(self, names: Collection[str]) -> Reader:
+        """Return the reader for these tables or tensors. Raises FailedPrecondition if one was not kept."""
+        reader = self.reader
         if self._lost:
-            check_kept(names, self._lost, engine.model.spec)
-        return engine
+            check_kept(names, self._lost, reader.model.spec)
+        return reader
 
-    async def read(self, names: Collection[str], attempt: Callable[[Engine], Awaitable[T]]) -> T:
+    async def read(self, names: Collection[str], attempt: Callable[[Reader], Awaitable[T]]) -> T:
         """Return the result of `attempt`, and repeat it on the next generation if the model has changed."""
         while True:
             try:
-                return await attempt(self.engine_for(names))
+                return await attempt(self.reader_for(names))
             except ModelChanged as changed:
                 # A worker must not continue, because its script describes the old model.
-                if self._opened.rank is not None or self._is_closed:
+                if self.worker is not None or self._is_closed:
                     raise
-                await self._move_to(changed.now)
+                self._move_to(changed.now)
             except asyncio.CancelledError:
                 # Finding a change takes several round trips. If they exceed the caller's timeout, every call would
                 # start again and fail, so the search continues without the caller.
                 is_idle = self._checking is None or self._checking.done()
-                if is_idle and self._opened.rank is None and not self._is_closed:
+                if is_idle and self.worker is None and not self._is_closed:
                     self._checking = asyncio.create_task(self._check_for_change())
                 raise
 
     async def _check_for_change(self) -> None:
         try:
             async with asyncio.timeout(CHECK_TIMEOUT_S):
-                await self._catalogue.check_exists(self.engine.model)
+                await self.reader.catalogue.check_exists(self.reader.model)
         except ModelChanged as changed:
-            await self._move_to(changed.now)
+            self._move_to(changed.now)
         except (ParameterServerError, TimeoutError):
             pass  # The next read reports a lasting problem itself.
         await asyncio.sleep(CHECK_PAUSE_S)
 
-    async def _move_to(self, now: Description) -> None:
-        before = self.engine
+    def _move_to(self, now: Description) -> None:
+        before = self.reader
         if now.model <= before.model.model:
             return  # A concurrent read has moved already.
-        # Record the losses first, so that no thread finds the new engine without them.
+        # Record the losses first, so that no thread finds the new reader without them.
         self._lost = lost_names(self._opened.model.spec, now.spec)
-        self.engine = self._new_engine(now)
-        await before.close(release=False)
+        self.reader = self._new_reader(now)
+        before.close()
 
     async def pull(self, target: Arrived, part: Part | None, **options: Any) -> Arrived | None:
-        """Like `Engine.pull`. `target` and `part` have the layout of the model as it was opened."""
+        """Like `Reader.pull`. `target` and `part` have the layout of the model as it was opened."""
         layout, blocks = self._opened.layout, None if part is None else part.blocks
-        if self._opened.rank is not None:
-            return await self._opened.pull(target, blocks=blocks, **options)
+        if (worker := self.worker) is not None:
+            return await worker.pull(target, blocks=blocks, **options)
         names = tuple(tensor.name for tensor in layout.spec.tensors) if part is None else part.names
 
-        async def attempt(engine: Engine) -> Arrived | None:
-            if engine is self._opened or _same_blocks(engine.layout, layout):
-                return await engine.pull(target, blocks=blocks, **options)
+        async def attempt(reader: Reader) -> Arrived | None:
+            if reader is self._opened or _same_blocks(reader.layout, layout):
+                return await reader.pull(target, blocks=blocks, **options)
             # A model that had no tensors still reads one block, which reports the version.
-            new_blocks = Parts(engine.layout).of(names).blocks if names else {0}
-            arrived = await engine.pull(Tensors(engine.layout, names=names), blocks=new_blocks, **options)
+            new_blocks = Parts(reader.layout).of(names).blocks if names else {0}
+            arrived = await reader.pull(Tensors(reader.layout, names=names), blocks=new_blocks, **options)
             if arrived is None:
                 return None
             await to_its_end(lambda: _rearrange(arrived, target, layout, blocks))
@@ -122,7 +129,9 @@ class Following:
         self._is_closed = True
         if self._checking is not None:
             self._checking.cancel()
-        await self.engine.close(release)
+        self.reader.close()
+        if self.engine is not None:
+            await self.engine.close(release)
 
 
 def copied_keys(keys: Mapping[str, Any], tables: Sequence[TableSpec]) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from paramserver.worker.api.model.following import copied_keys
 from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.device.batches import copy_all_to_device, with_host_arrays
 from paramserver.worker.pull.puller import PullTarget
-from paramserver.worker.push.engine import Engine
+from paramserver.worker.reader import Reader
 from paramserver.worker.tables.arrays import check_names, keys_of, like
 from paramserver.worker.tables.lookup import LookupResult
 from paramserver.worker.tables.names import MergedKeys
@@ -60,17 +60,17 @@ class Lookup:
             check_names("keys", keys, ())
         self._given = dict(keys)
         self._keys = with_host_arrays(self._given, "keys", depth=1)
-        self._prepare(self._following.engine_for(self._given))
+        self._prepare(self._following.reader_for(self._given))
 
-    def _prepare(self, engine: Engine) -> None:
+    def _prepare(self, reader: Reader) -> None:
         """Sort the keys into the stored tables, which can differ in each generation of the model."""
-        self.engine, keys, tables, positions = engine, self._keys, engine.model.spec.tables, engine.rows.positions
+        self.reader, keys, tables, positions = reader, self._keys, reader.model.spec.tables, reader.rows.positions
         if not keys:
             raise InvalidArgument("keys: no table", "expected the keys of at least one table")
         self._merged: MergedKeys | None = None
         if not keys.keys() <= positions.keys():
             plain = {name: unhashed(own.hashes) if isinstance(own, Distinct) else own for name, own in keys.items()}
-            self._merged = MergedKeys(plain, tables, engine.rows.places)
+            self._merged = MergedKeys(plain, tables, reader.rows.places)
             keys = self._merged.keys
         self.hashes = [NO_HASHES] * len(tables)
         self.values = 0
@@ -94,18 +94,21 @@ class Lookup:
     def advice(self) -> str:
         """What the caller can do after a timeout, other than to retry."""
         is_strict = self.want is None or self.want.consistency == LINEARIZABLE
-        return STALE_ADVICE if self.engine.rank is None and is_strict else ""
+        return STALE_ADVICE if self._following.worker is None and is_strict else ""
 
     def copy_keys(self) -> None:
         """Let the caller reuse its keys, which the lookup needs again if the model changes meanwhile."""
-        if self.engine.rank is None:
-            self._keys = copied_keys(self._keys, self.engine.model.spec.tables)
+        if self._following.worker is None:
+            self._keys = copied_keys(self._keys, self.reader.model.spec.tables)
 
     async def read(self) -> LookupResult:
-        async def attempt(engine: Engine) -> LookupResult:
-            if engine is not self.engine:
-                self._prepare(engine)
-            return await engine.read_rows(self.hashes, self.want)
+        if (worker := self._following.worker) is not None:
+            return await worker.read_rows(self.hashes, self.want)
+
+        async def attempt(reader: Reader) -> LookupResult:
+            if reader is not self.reader:
+                self._prepare(reader)
+            return await reader.read_rows(self.hashes, self.want)
 
         return await self._following.read(self._given, attempt)
 

@@ -173,7 +173,7 @@ class TrainingLoop:
     def warn_finished(self, until: int, unit: str) -> None:
         if self.when_finished is not None:
             self.when_finished()
-        log.warning("%s", finished(self._handle.name, self.step, until, self._handle.engine.servers, unit))
+        log.warning("%s", finished(self._handle.name, self.step, until, self._handle.reader.servers, unit))
 
     def until(self, until: int, unit: str, *, blocking: bool = True) -> Iterator[int]:
         if self.step >= until:

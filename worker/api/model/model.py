@@ -31,6 +31,7 @@ from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.gradients import Counts
 from paramserver.worker.push.positions import Position
+from paramserver.worker.reader import Reader
 from paramserver.worker.tables.gradient import Rows
 from paramserver.worker.types.consistency import Consistency
 from paramserver.worker.types.param_groups import Hyperparameters
@@ -84,22 +85,26 @@ class Model:
     def _engine(self) -> Engine:
         return self._handle.engine
 
+    @property
+    def _reader(self) -> Reader:
+        return self._handle.reader
+
     # --- properties
 
     @property
     def spec(self) -> ModelSpec:
         """The model's tensors, optimizer, number of ranks and policies."""
-        return self._engine.model.spec
+        return self._reader.model.spec
 
     @property
     def rank(self) -> int | None:
         """The rank that this handle pushes as, or None if it only pulls."""
-        return self._engine.rank
+        return self._handle.rank
 
     @property
     def groups(self) -> tuple[int, ...]:
         """The Raft groups that store this model's blocks."""
-        return tuple(shard.group for shard in self._engine.model.shards)
+        return tuple(shard.group for shard in self._reader.model.shards)
 
     @property
     def tables(self) -> Tables:
@@ -109,12 +114,12 @@ class Model:
     @property
     def codec(self) -> Codec | GradientCodec:
         """The encoding of the gradients that this handle pushes."""
-        return self._engine.codec
+        return self._handle.codec
 
     @property
     def weights_codec(self) -> Codec:
         """The encoding of the weights that this handle receives."""
-        return self._engine.weights_codec
+        return self._reader.weights_codec
 
     @property
     def counts(self) -> Counts:
@@ -131,7 +136,7 @@ class Model:
             Closed: The handle is closed.
         """
         self._handle.check()
-        return self._engine.why()
+        return self._handle.why()
 
     def absent_ranks(self, timeout: float | None = None) -> Future[list[int]]:
         """List the ranks that no worker holds. A step waits for them.
@@ -143,7 +148,7 @@ class Model:
             A future of the list. It may raise `Unavailable` or `DeadlineExceeded`.
         """
         self._handle.check()
-        return self._calls.start(self._engine.absent_ranks(), timeout, f"absent ranks of {self.name!r}")
+        return self._calls.start(self._reader.absent_ranks(), timeout, f"absent ranks of {self.name!r}")
 
     # --- reading
 
@@ -382,7 +387,7 @@ class Model:
             Closed: The handle is closed.
         """
         self._handle.check()
-        return Tensors(self._engine.layout)
+        return Tensors(self._reader.layout)
 
     def push_pull(
         self,

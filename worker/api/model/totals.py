@@ -11,9 +11,10 @@ from paramserver.model import clocks
 from paramserver.numerics.tables.optimizers import RowOptimizer
 from paramserver.wire import table_usage
 from paramserver.worker.api.model.handle import Handle
+from paramserver.worker.cluster.awaited_ranks import status_of
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.pull.puller import PulledBlock
-from paramserver.worker.push.engine import Engine
+from paramserver.worker.reader import Reader
 from paramserver.worker.tables.names import places
 from paramserver.worker.transport.retry import Backoff, BackoffOptions
 
@@ -38,42 +39,42 @@ class Totals:
 def start_totals(handle: Handle, timeout: float | None) -> Future[Totals]:
     handle.check()
 
-    async def work(engine: Engine) -> Totals:
-        optimizers = {name: place.spec.optimizer for name, place in places(engine.model.spec.tables).items()}
+    async def work(reader: Reader) -> Totals:
+        optimizers = {name: place.spec.optimizer for name, place in places(reader.model.spec.tables).items()}
         backoff = Backoff(BACKOFF)
         while True:
-            blocks = (await engine.block_states()).values()
-            rows = await _rows(engine, {one.source for one in blocks}) if optimizers else {}
+            blocks = (await reader.block_states()).values()
+            rows = await _rows(reader, {one.source for one in blocks}) if optimizers else {}
             if rows is not None:
-                return Totals(_pushes(engine, blocks), rows, optimizers)
+                return Totals(_pushes(reader, blocks), rows, optimizers)
             await asyncio.sleep(backoff.next_s())
 
-    return handle.calls.start(handle.following.read((), work), timeout, f"totals of {handle.name!r}", handle.engine.why)
+    return handle.calls.start(handle.following.read((), work), timeout, f"totals of {handle.name!r}", handle.why)
 
 
 def start_pushes(handle: Handle, timeout: float | None) -> Future[int]:
-    async def work(engine: Engine) -> int:
-        return _pushes(engine, (await engine.block_states()).values())
+    async def work(reader: Reader) -> int:
+        return _pushes(reader, (await reader.block_states()).values())
 
-    return handle.calls.start(work(handle.engine), timeout, f"pushes of {handle.name!r}", handle.engine.why)
+    return handle.calls.start(work(handle.reader), timeout, f"pushes of {handle.name!r}", handle.why)
 
 
-def _pushes(engine: Engine, blocks: Collection[PulledBlock]) -> int:
-    if engine.model.spec.mode.asynchronous:
+def _pushes(reader: Reader, blocks: Collection[PulledBlock]) -> int:
+    if reader.model.spec.mode.asynchronous:
         return sum(clocks.lowest(one.clocks for one in blocks))
     return min(one.version for one in blocks)
 
 
-async def _rows(engine: Engine, confirmed: Collection[str]) -> dict[str, int] | None:
+async def _rows(reader: Reader, confirmed: Collection[str]) -> dict[str, int] | None:
     """Count the rows. Return None without a report from each server in `confirmed`, because the others may lag."""
-    servers = engine.servers
-    statuses = await asyncio.gather(*map(engine.awaited.status, servers))
+    servers = reader.servers
+    statuses = await asyncio.gather(*(status_of(reader.network, address) for address in servers))
     if not {address for address, status in zip(servers, statuses, strict=True) if status.groups}.issuperset(confirmed):
         return None
     usage = table_usage.totals(group for status in statuses for group in status.groups)
-    found = {one.table: one for one in usage if one.model == engine.model.model and not one.other_parts}
+    found = {one.table: one for one in usage if one.model == reader.model.model and not one.other_parts}
     rows: dict[str, int] = {}
-    for table in engine.model.spec.tables:
+    for table in reader.model.spec.tables:
         if (own := found.get(table.name)) is None:
             cause = f"some servers did not report the rows of table {table.name!r}"
             raise Unavailable(cause, "check them with `paramserver status`, and try again")

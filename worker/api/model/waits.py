@@ -26,7 +26,7 @@ class Waits:
         self._handle.calls.thread.call_soon(lambda: self._handle.engine._fail(error))
 
     def absent_ranks(self) -> Collection[int]:
-        return self._call(self._handle.engine.absent_ranks())
+        return self._call(self._handle.reader.absent_ranks())
 
     def get_record(self, step: int, key: str, rank: int) -> Record | None:
         return self._call(self._handle.engine.values.get(step, key, rank))[0]

@@ -26,9 +26,9 @@ async def applied(engine: Engine) -> tuple[Progress, Sequence[int]]:
     """Return the offsets of all complete pushes, and the number of those pushes for each rank."""
     records, spec = await _records(engine), engine.model.spec
     if spec.mode.asynchronous:
-        steps = clocks.lowest(one.clocks for one in (await engine.block_states()).values())
+        steps = clocks.lowest(one.clocks for one in (await engine.reader.block_states()).values())
     elif engine.rank is None:
-        steps = (min(one.version for one in (await engine.block_states()).values()),) * spec.ranks
+        steps = (min(one.version for one in (await engine.reader.block_states()).values()),) * spec.ranks
     else:
         steps = (engine.step,) * spec.ranks
     return offsets.total(records, steps), steps

@@ -21,6 +21,7 @@ from paramserver.worker.cluster.locks import Claim
 from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.initial_values import Initializer
+from paramserver.worker.reader import Reader
 from paramserver.worker.transport.retry import TIMEOUT_S, Budget, DefaultTimeout
 from paramserver.worker.types.tensors import Tensors
 
@@ -99,7 +100,7 @@ class Trainer(Client):
         )
         initial = training.layout.unflatten(training.initial)
         described = await self.call("initialize", initializer.run(described, initial))
-        engine = Engine(
+        reader = Reader(
             network=to.network,
             cluster=to.cluster,
             routes=to.routes,
@@ -107,6 +108,7 @@ class Trainer(Client):
             catalogue=to.catalogue,
             model=described,
         )
+        engine = Engine(reader)
         await self.call("claim", engine.claim(self._rank))
         return engine
 

@@ -217,9 +217,9 @@ def test_polling_for_a_slow_training_step_backs_off(
 
     monkeypatch.setattr(subscriber, "time", SimpleNamespace(monotonic=lambda: now[0], sleep=sleep))
     reader = Subscriber(client, "w")
-    engine = SimpleNamespace(model=SimpleNamespace(generation=1))
-    handle, spec = SimpleNamespace(following=SimpleNamespace(engine=engine)), SimpleNamespace(tensors=["w"], tables=())
-    reader._trained = {"w": SimpleNamespace(_engine=engine, _handle=handle, spec=spec, pull_later=pull)}
+    opened = SimpleNamespace(model=SimpleNamespace(generation=1))
+    handle, spec = SimpleNamespace(following=SimpleNamespace(reader=opened)), SimpleNamespace(tensors=["w"], tables=())
+    reader._trained = {"w": SimpleNamespace(_reader=opened, _handle=handle, spec=spec, pull_later=pull)}
     with pytest.raises(DeadlineExceeded):
         reader._result(reader._step(None, 0, (1, 5), 30.0))
     assert poll_times[-1] == 30.0
