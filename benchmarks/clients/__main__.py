@@ -23,10 +23,11 @@ from typing import Any
 
 from benchmarks import compare
 from benchmarks.clients import report
-from benchmarks.clients.systems import PEERS, Ours, Settings, System
+from benchmarks.clients.systems import PEERS, Ours, System
 from benchmarks.clients.workload import WITH_TORCH, WORKLOADS, Point
 from benchmarks.common import results
 from benchmarks.common.machine import command, machine, versions
+from benchmarks.common.our_cluster import Settings
 from benchmarks.peers.environment import Unavailable
 
 POINTS = "lookup:1:100 lookup:16:100 bounded:16:100 rows:16:100 dense:64"
@@ -68,7 +69,7 @@ def _systems(options: argparse.Namespace, exports: Path) -> Iterator[System]:
         compare.export(commit, exports / commit)
         return exports / commit
 
-    more = {"link_mbit": options.link_mbit, "with_torch": any(one.workload in WITH_TORCH for one in options.points)}
+    with_torch = any(one.workload in WITH_TORCH for one in options.points)
     for name in options.systems:
         if name in PEERS:
             yield PEERS[name](name)
@@ -76,22 +77,17 @@ def _systems(options: argparse.Namespace, exports: Path) -> Iterator[System]:
         trees = [tree(commit) for commit in name.split("/")]
         for count in options.servers:
             tls = options.tls or name == "tls"
-            settings = Settings(count, tls, options.election_timeout_ms, trees[0], trees[-1], **more)
-            yield Ours(name if len(options.servers) == 1 else f"{name}, {count} servers", settings)
-
-
-@contextlib.contextmanager
-def _running(system: System) -> Iterator[None]:
-    system.tree.thaw()
-    yield
-    system.tree.freeze()
+            settings = Settings(count, tls, options.election_timeout_ms, trees[0], trees[-1], options.link_mbit)
+            yield Ours(
+                name if len(options.servers) == 1 else f"{name}, {count} servers", settings, with_torch=with_torch
+            )
 
 
 def _measure(systems: list[System], point: Point, options: argparse.Namespace) -> dict[str, list[dict[str, float]]]:
     bursts: dict[str, list[dict[str, float]]] = {system.name: [] for system in systems}
     for turn in range(options.turns):
         for system in systems[:: -1 if turn % 2 else 1]:
-            with _running(system):
+            with system.tree.thawed():
                 system.run(point, WARM_UP_S if turn else FIRST_WARM_UP_S)
                 bursts[system.name].append(system.burst(point, options.seconds))
     return bursts

@@ -2,24 +2,23 @@
 
     python -m benchmarks.clients.driver SYSTEM ADDRESS FIRST STRIDE
 
-The process runs the clients FIRST, FIRST + STRIDE and so on. It reads one order per line of JSON, and prints the
-duration of each operation as a line of JSON after an "@". Its first line lists the servers that it has started.
+The process runs the clients FIRST, FIRST + STRIDE and so on. It responds to each order with the duration of each
+operation. Its first response lists the servers that it has started.
 """
 
 from __future__ import annotations
 
-import json
 import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any
 
 import numpy as np
 
 from benchmarks.clients.openers import OPENERS
 from benchmarks.clients.workload import ROWS, SYNCHRONOUS, Operation, Point
+from benchmarks.common.drivers import orders, respond
 
 THREADS_MAX = 1024
 BATCHES = 256
@@ -40,10 +39,6 @@ def _repeat(
     return np.diff(times).tolist()
 
 
-def _respond(value: Any) -> None:
-    print(f"\n@{json.dumps(value)}", flush=True)
-
-
 def _continues(point: Point, seconds: float, times: list[float]) -> bool:
     if point.workload in SYNCHRONOUS:
         return len(times) <= seconds * SYNCHRONOUS[point.workload]
@@ -53,8 +48,8 @@ def _continues(point: Point, seconds: float, times: list[float]) -> bool:
 def main(system: str, address: str, first: str, stride: str) -> None:
     opener, threads = OPENERS[system](address), ThreadPoolExecutor(THREADS_MAX)
     random, opened = np.random.default_rng(int(first)), None
-    _respond(opener.server_pids)
-    for order in map(json.loads, sys.stdin):
+    respond(opener.server_pids)
+    for order in orders():
         if (point := Point(*order["point"])) != opened:
             counted = list(threads.map(opener.prepare(point), range(int(first), point.clients, int(stride))))
             opened, clients = point, counted + opener.uncounted(point, int(first))
@@ -62,7 +57,7 @@ def main(system: str, address: str, first: str, stride: str) -> None:
             keys = random.integers(ROWS, size=(len(clients), BATCHES, point.keys))
         repeat = partial(_repeat, point, gradient, order["seconds"], threading.Barrier(len(clients) or 1))
         durations = list(threads.map(repeat, clients, keys))
-        _respond([one for some in durations[: len(counted)] for one in some])
+        respond([one for some in durations[: len(counted)] for one in some])
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ import contextlib
 import os
 import signal
 import uuid
+from collections.abc import Iterator
 from pathlib import Path
 
 from paramserver.lab.usage import cpu_s
@@ -47,6 +48,15 @@ class Tree:
 
     def thaw(self) -> None:
         self._signal(signal.SIGCONT)
+
+    @contextlib.contextmanager
+    def thawed(self) -> Iterator[None]:
+        """Let the processes run during the `with` block, and pause them afterwards."""
+        self.thaw()
+        try:
+            yield
+        finally:
+            self.freeze()
 
     def _signal(self, number: signal.Signals) -> None:
         for pid in self.pids():
