@@ -1,0 +1,130 @@
+"""Starts the servers and the workers of each system for one point, and measures a turn."""
+
+from __future__ import annotations
+
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from pathlib import Path
+
+from benchmarks.common.drivers import Drivers, cpu_ms
+from benchmarks.common.our_cluster import OurCluster, Settings, python_with_torch
+from benchmarks.common.results import rounded
+from benchmarks.peers import gloo, torch_rpc
+from benchmarks.peers.launcher import Launcher
+from benchmarks.peers.processes import Processes
+from benchmarks.steps.points import QUICKSTART_STEPS, Point
+
+WAKING_STEPS, STEPS_MIN = 2, 4
+
+
+class System(Processes, ABC):
+    """The servers of one system, and one process per worker."""
+
+    kind = ""
+
+    def __init__(self, name: str, point: Point) -> None:
+        super().__init__(malloc=False)
+        self.name, self.point = name, point
+        self.python: Sequence[str] = (sys.executable,)
+        self.environment: dict[str, str] = {}
+        self.server_pids: list[int] = []
+        self.tree.environment |= {"OMP_NUM_THREADS": "1"}
+        self._workers = Drivers(name)
+        self._step_s = 1.0
+
+    @abstractmethod
+    def start_servers(self) -> str:
+        """Start the servers, and return the address for the workers."""
+
+    def start(self) -> None:
+        address = self.start_servers()
+        program = [*self.python, "-m", "benchmarks.steps.worker", self.kind, address, self.point.name]
+        commands = [[*program, rank] for rank in range(self.point.workers)]
+        self._workers.start(commands, self.tree.environment | self.environment, self.folder)
+
+    def close(self) -> None:
+        super().close()
+        self._workers.close()
+
+    def warm_up(self, seconds: float) -> None:
+        """Run untimed steps, which also tell how many steps a turn needs."""
+        if self.point.workload != "quickstart":
+            self.turn(0)
+            self.turn(seconds)
+
+    def turn(self, seconds: float) -> dict[str, float]:
+        """Take steps for about this long, and return the means per step. CPU times are sums over the processes."""
+        if self.point.workload == "quickstart":
+            figures = self._timed(QUICKSTART_STEPS)
+            del figures["workers_cpu_ms"]  # The workers are child processes, which have exited.
+            return figures
+        self._workers.ask(WAKING_STEPS)
+        return self._timed(max(STEPS_MIN, round(seconds / self._step_s)))
+
+    def _timed(self, steps: int) -> dict[str, float]:
+        servers, workers = cpu_ms(self.server_pids), cpu_ms(self._workers.pids)
+        self._step_s = max(self._workers.ask(steps)) / steps
+        servers, workers = cpu_ms(self.server_pids) - servers, cpu_ms(self._workers.pids) - workers
+        return {
+            "steps": steps,
+            "step_ms": rounded(1e3 * self._step_s),
+            "servers_cpu_ms": rounded(servers.sum() / steps),
+            "workers_cpu_ms": rounded(workers.sum() / steps),
+        }
+
+
+class Ours(System):
+    """Three servers and their workers, which all run the source in `source`."""
+
+    kind = "ours"
+    _cluster: OurCluster | None = None
+
+    def __init__(self, name: str, point: Point, source: Path) -> None:
+        super().__init__(name, point)
+        self._settings = Settings(tls=point.workload == "tls", servers_tree=source, clients_tree=source)
+
+    def start_servers(self) -> str:
+        if self.point.workload == "clipped":
+            self.python = [python_with_torch()]
+        self._cluster = cluster = OurCluster(self, self._settings)
+        address = cluster.start()
+        self.environment, self.server_pids = cluster.client_environment, cluster.pids
+        return address
+
+    def close(self) -> None:
+        if self._cluster is not None:
+            self._cluster.close()
+        super().close()
+
+
+class Peer(System):
+    launcher: type[Launcher]
+    workers_min = 1
+
+    @classmethod
+    def runs(cls, point: Point) -> bool:
+        return point.workload == "dense" and point.workers >= cls.workers_min
+
+
+class TorchRpc(Peer):
+    kind, launcher = "rpc", torch_rpc.TorchRpc
+
+    def start_servers(self) -> str:
+        point, self.python = self.point, self.launcher.python()
+        serves = "benchmarks.steps.torch_rpc_server:Server"
+        launched = torch_rpc.TorchRpc(self, point.workers, serves=serves, arguments=(point.values, point.workers))
+        self.server_pids = [server.pid for server in launched.servers]
+        return launched.address
+
+
+class Gloo(Peer):
+    kind, launcher = "gloo", gloo.Gloo
+    workers_min = 2
+
+    def start_servers(self) -> str:
+        self.python, self.environment = self.launcher.python(), {"GLOO_SOCKET_IFNAME": "lo"}
+        return self.launcher(self, self.point.workers).address
+
+
+PEERS: dict[str, type[Peer]] = {peer.kind: peer for peer in (TorchRpc, Gloo)}
