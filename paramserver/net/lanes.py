@@ -8,7 +8,7 @@ weights). It is set up inside a gRPC call:
 3. For a push stream, the client reports on the gRPC call whether it uses the lane.
 
 Each frame has an 8-byte prefix, a protobuf header and a payload. The prefix holds "LF" and the lengths of the header
-and the payload. A payload larger than a block (a fixed-size slice of a model) is rejected before it is read.
+and the payload. A payload larger than a run of blocks (`paramserver.wire.runs`) is rejected before it is read.
 
 A payload is sent directly from the caller's buffer and received into a new buffer of its own. Sending and receiving
 block and release the GIL, so they run on threads (`lane_threads.py`).
@@ -29,7 +29,8 @@ from paramserver.net import flow
 from paramserver.net.tls import Certificates
 from paramserver.net.tls_socket import secure_blocking
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.frames import HEADER_BYTES_MAX, PAYLOAD_BYTES_MAX, join_frame, parse_header, split_frame
+from paramserver.wire.frames import join_frame, parse_header, split_frame
+from paramserver.wire.runs import RUN_BYTES_MAX, RUN_HEADER_BYTES_MAX
 
 VERSION = 1
 KEY_BYTES = 16
@@ -151,10 +152,10 @@ def timeval(ms: int) -> bytes:
     return struct.pack("@ll", ms // 1000, ms % 1000 * 1000)
 
 
-def framed(header: bytes, payload: memoryview | bytes) -> list[memoryview]:
-    """Return the buffers of a frame, for `sendmsg`."""
-    head = _PREFIX.pack(_MAGIC, len(header), len(payload)) + header
-    return [memoryview(head), memoryview(payload).cast("B")] if len(payload) else [memoryview(head)]
+def framed(header: bytes, *payloads: memoryview | bytes) -> list[memoryview]:
+    """Return the buffers of a frame, for `sendmsg`. Its payload is the concatenation of these buffers of bytes."""
+    head = _PREFIX.pack(_MAGIC, len(header), sum(map(len, payloads))) + header
+    return [memoryview(head), *map(memoryview, filter(len, payloads))]
 
 
 def advance(parts: list[memoryview], sent: int) -> None:
@@ -170,10 +171,10 @@ def sizes_in(prefix: bytearray | memoryview) -> tuple[int, int]:
     magic, header_bytes, payload_bytes = _PREFIX.unpack_from(prefix)
     if magic != _MAGIC:
         raise LaneBroken("the received data is not a frame")
-    if header_bytes > HEADER_BYTES_MAX or payload_bytes > PAYLOAD_BYTES_MAX:
+    if header_bytes > RUN_HEADER_BYTES_MAX or payload_bytes > RUN_BYTES_MAX:
         raise LaneBroken(
             f"received a header of {header_bytes} and a payload of {payload_bytes} bytes, "
-            f"expected at most {HEADER_BYTES_MAX} and {PAYLOAD_BYTES_MAX}"
+            f"expected at most {RUN_HEADER_BYTES_MAX} and {RUN_BYTES_MAX}"
         )
     return header_bytes, payload_bytes
 

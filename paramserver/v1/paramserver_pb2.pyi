@@ -2355,7 +2355,42 @@ class StepPlan(google.protobuf.message.Message):
 global___StepPlan = StepPlan
 
 @typing.final
+class FurtherPush(google.protobuf.message.Message):
+    """A further block of a run. The fields mean the same as in PushHeader, which describes the run's first block."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: builtins.int
+    CODEC_FIELD_NUMBER: builtins.int
+    CRC_FIELD_NUMBER: builtins.int
+    WANT_WEIGHTS_FIELD_NUMBER: builtins.int
+    ABSENT_FIELD_NUMBER: builtins.int
+    SIZE_FIELD_NUMBER: builtins.int
+    kind: global___PushKind.ValueType
+    codec: global___Codec.ValueType
+    crc: builtins.int
+    want_weights: builtins.bool
+    absent: builtins.bytes
+    size: builtins.int
+    """The length of this block's share of the payload."""
+    def __init__(
+        self,
+        *,
+        kind: global___PushKind.ValueType = ...,
+        codec: global___Codec.ValueType = ...,
+        crc: builtins.int = ...,
+        want_weights: builtins.bool = ...,
+        absent: builtins.bytes = ...,
+        size: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["absent", b"absent", "codec", b"codec", "crc", b"crc", "kind", b"kind", "size", b"size", "want_weights", b"want_weights"]) -> None: ...
+
+global___FurtherPush = FurtherPush
+
+@typing.final
 class PushHeader(google.protobuf.message.Message):
+    """Describes a run: one rank's gradients for one or more blocks that are consecutive in the group's shard."""
+
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     HELLO_FIELD_NUMBER: builtins.int
@@ -2377,12 +2412,13 @@ class PushHeader(google.protobuf.message.Message):
     MORE_FIELD_NUMBER: builtins.int
     BUNDLED_FIELD_NUMBER: builtins.int
     POSITION_FIELD_NUMBER: builtins.int
+    FURTHER_FIELD_NUMBER: builtins.int
     block: builtins.int
     step: builtins.int
     kind: global___PushKind.ValueType
     codec: global___Codec.ValueType
     crc: builtins.int
-    """The CRC32C of the payload."""
+    """The CRC32C of the first block's share of the payload."""
     want_weights: builtins.bool
     """Requests the updated block in the response."""
     part: builtins.int
@@ -2404,16 +2440,18 @@ class PushHeader(google.protobuf.message.Message):
     more: builtins.bool
     """The table rows in the payload continue in the next frame. Only the last frame gets a response."""
     bundled: builtins.bool
-    """In ASP and SSP modes, the leader logs this block in one entry with the next frame's block. Each frame gets its own
-    response. This field and `position` are allowed only after a response with `bundles`.
-    """
+    """Asks a leader of 0.12.0 to log this block in one entry with the next frame's block. It needs `bundles`."""
     position: builtins.bytes
-    """In the last frame of a bundle, the rank's record with the key "position", which is stored in the same entry."""
+    """In ASP and SSP modes, the rank's record with the key "position", which is stored in the run's log entry."""
     @property
     def hello(self) -> global___PushHello: ...
     @property
     def scalars(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
         """The block's optimizer scalars, which are sent with part 0 of a checkpoint."""
+
+    @property
+    def further(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___FurtherPush]:
+        """The blocks after the first, whose payloads follow in this order. They are allowed only after a response with `runs`."""
 
     def __init__(
         self,
@@ -2437,9 +2475,10 @@ class PushHeader(google.protobuf.message.Message):
         more: builtins.bool = ...,
         bundled: builtins.bool = ...,
         position: builtins.bytes = ...,
+        further: collections.abc.Iterable[global___FurtherPush] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_base_version", b"_base_version", "_norm", b"_norm", "base_version", b"base_version", "hello", b"hello", "norm", b"norm"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_base_version", b"_base_version", "_norm", b"_norm", "absent", b"absent", "base_version", b"base_version", "block", b"block", "bundled", b"bundled", "codec", b"codec", "crc", b"crc", "hello", b"hello", "hold", b"hold", "kind", b"kind", "lane", b"lane", "more", b"more", "norm", b"norm", "part", b"part", "plan", b"plan", "position", b"position", "scalars", b"scalars", "step", b"step", "view", b"view", "want_weights", b"want_weights"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_base_version", b"_base_version", "_norm", b"_norm", "absent", b"absent", "base_version", b"base_version", "block", b"block", "bundled", b"bundled", "codec", b"codec", "crc", b"crc", "further", b"further", "hello", b"hello", "hold", b"hold", "kind", b"kind", "lane", b"lane", "more", b"more", "norm", b"norm", "part", b"part", "plan", b"plan", "position", b"position", "scalars", b"scalars", "step", b"step", "view", b"view", "want_weights", b"want_weights"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_base_version", b"_base_version"]) -> typing.Literal["base_version"] | None: ...
     @typing.overload
@@ -2466,6 +2505,41 @@ class PushFrame(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["header", b"header", "payload", b"payload"]) -> None: ...
 
 global___PushFrame = PushFrame
+
+@typing.final
+class FurtherBlock(google.protobuf.message.Message):
+    """A further block of a response to a run. The fields mean the same as in BlockHeader, which describes the first block."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    CODEC_FIELD_NUMBER: builtins.int
+    CRC_FIELD_NUMBER: builtins.int
+    NORM_FIELD_NUMBER: builtins.int
+    ABSENT_FIELD_NUMBER: builtins.int
+    DIGEST_FIELD_NUMBER: builtins.int
+    SIZE_FIELD_NUMBER: builtins.int
+    codec: global___Codec.ValueType
+    crc: builtins.int
+    norm: builtins.float
+    absent: builtins.bytes
+    digest: builtins.bytes
+    size: builtins.int
+    """The length of this block's share of the payload."""
+    def __init__(
+        self,
+        *,
+        codec: global___Codec.ValueType = ...,
+        crc: builtins.int = ...,
+        norm: builtins.float | None = ...,
+        absent: builtins.bytes = ...,
+        digest: builtins.bytes = ...,
+        size: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_norm", b"_norm", "norm", b"norm"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_norm", b"_norm", "absent", b"absent", "codec", b"codec", "crc", b"crc", "digest", b"digest", "norm", b"norm", "size", b"size"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["_norm", b"_norm"]) -> typing.Literal["norm"] | None: ...
+
+global___FurtherBlock = FurtherBlock
 
 @typing.final
 class BlockHeader(google.protobuf.message.Message):
@@ -2495,6 +2569,8 @@ class BlockHeader(google.protobuf.message.Message):
     DIGEST_FIELD_NUMBER: builtins.int
     EDITS_FIELD_NUMBER: builtins.int
     LEARNING_RATE_FIELD_NUMBER: builtins.int
+    RUNS_FIELD_NUMBER: builtins.int
+    FURTHER_FIELD_NUMBER: builtins.int
     block: builtins.int
     step: builtins.int
     version: builtins.int
@@ -2516,7 +2592,7 @@ class BlockHeader(google.protobuf.message.Message):
     identical: builtins.bool
     """In APPLIED, whether several ranks contributed and all their gradients had the same checksum."""
     bundles: builtins.bool
-    """In responses to a push stream, whether the leader accepts `bundled` and `position`."""
+    """In responses to a push stream, whether the leader accepts `bundled`. Only leaders of 0.12.0 do."""
     returns_sums: builtins.bool
     """In STREAM_OPEN, whether this leader supports `want_sums`. The remaining fields are for streams that set
     `want_sums`.
@@ -2531,6 +2607,8 @@ class BlockHeader(google.protobuf.message.Message):
     """In a lookup, the number of EditRows commands that the rows may include. Pass it as `min_edits` to never go back."""
     learning_rate: builtins.float
     """In APPLIED, the learning rate that SetLearningRate assigned to the step."""
+    runs: builtins.bool
+    """In STREAM_OPEN, whether this leader accepts `PushHeader.further`."""
     @property
     def scalars(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
         """The block's optimizer scalars, in a pull of a pinned version. In SUMMED for table rows, numbers whose exact sum is
@@ -2548,6 +2626,10 @@ class BlockHeader(google.protobuf.message.Message):
     @property
     def warnings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """In APPLIED for embedding tables, warnings that the worker should log, such as that a table is full."""
+
+    @property
+    def further(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___FurtherBlock]:
+        """In a response to a run, the blocks after the first. They have the same status, version and clocks."""
 
     def __init__(
         self,
@@ -2576,9 +2658,11 @@ class BlockHeader(google.protobuf.message.Message):
         digest: builtins.bytes = ...,
         edits: builtins.int = ...,
         learning_rate: builtins.float | None = ...,
+        runs: builtins.bool = ...,
+        further: collections.abc.Iterable[global___FurtherBlock] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_learning_rate", b"_learning_rate", "_norm", b"_norm", "lane", b"lane", "learning_rate", b"learning_rate", "norm", b"norm"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_learning_rate", b"_learning_rate", "_norm", b"_norm", "absent", b"absent", "age_ms", b"age_ms", "block", b"block", "bundles", b"bundles", "clocks", b"clocks", "codec", b"codec", "crc", b"crc", "digest", b"digest", "divisor", b"divisor", "edits", b"edits", "holds", b"holds", "identical", b"identical", "lane", b"lane", "learning_rate", b"learning_rate", "norm", b"norm", "records", b"records", "returns_sums", b"returns_sums", "scalars", b"scalars", "status", b"status", "step", b"step", "term", b"term", "version", b"version", "view", b"view", "warnings", b"warnings"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_learning_rate", b"_learning_rate", "_norm", b"_norm", "absent", b"absent", "age_ms", b"age_ms", "block", b"block", "bundles", b"bundles", "clocks", b"clocks", "codec", b"codec", "crc", b"crc", "digest", b"digest", "divisor", b"divisor", "edits", b"edits", "further", b"further", "holds", b"holds", "identical", b"identical", "lane", b"lane", "learning_rate", b"learning_rate", "norm", b"norm", "records", b"records", "returns_sums", b"returns_sums", "runs", b"runs", "scalars", b"scalars", "status", b"status", "step", b"step", "term", b"term", "version", b"version", "view", b"view", "warnings", b"warnings"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_learning_rate", b"_learning_rate"]) -> typing.Literal["learning_rate"] | None: ...
     @typing.overload

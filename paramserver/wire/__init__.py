@@ -1,6 +1,7 @@
 """The messages that workers and servers exchange, and the limits that both sides check.
 
-- `frames`: the frames that carry gradients and weights. Start here.
+- `runs`: the frames of a push stream, which carry gradients and the responses to them. Start here.
+- `frames`: the layout of all frames, a stream's hello, and the frames of pulls.
 - `table_frames`: the payload formats of embedding tables.
 - `methods`: the RPCs, and the role that each requires.
 - `messages`: converts dataclasses to and from protobuf messages, by the names of their fields.

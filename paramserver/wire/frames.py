@@ -272,7 +272,7 @@ def push_header(frame: PushFrame) -> bytes:
 
 def decode_push(data: bytes) -> PushFrame:
     """Parse a push frame. If it is invalid or too large, raise a `Refusal` that names the field."""
-    return _push(*_split(data, pb.PushHeader, pb.PushFrame))
+    return _push(*parse_frame(data, pb.PushHeader, pb.PushFrame))
 
 
 def join_push(header: bytes, payload: memoryview) -> PushFrame:
@@ -294,7 +294,7 @@ def _push(header: Any, payload: memoryview) -> PushFrame:
     partial = header.kind == pb.PARTIAL
     return PushFrame(
         block=header.block,
-        step=_bounded("step", header.step),
+        step=bounded("step", header.step),
         kind=PushKind.GRADIENT if partial else enum_value(PushKind, "kind", header.kind),
         partial=partial,
         codec=codec,
@@ -305,7 +305,7 @@ def _push(header: Any, payload: memoryview) -> PushFrame:
         plan=header.plan,
         absent=int.from_bytes(header.absent, "little"),
         hold=header.hold,
-        norm=_norm(header),
+        norm=norm_in(header),
         view=header.view,
         base_version=header.base_version if header.HasField("base_version") else None,
         more=header.more,
@@ -354,7 +354,7 @@ def with_step(header: bytes, step: int) -> bytes:
 
 def decode_block(data: bytes) -> BlockFrame:
     """Parse a block frame. If it is invalid or too large, raise a `Refusal` that names the field."""
-    return _block(*_split(data, pb.BlockHeader, pb.BlockFrame))
+    return _block(*parse_frame(data, pb.BlockHeader, pb.BlockFrame))
 
 
 def join_block(header: bytes, payload: memoryview) -> BlockFrame:
@@ -367,15 +367,15 @@ def _block(header: Any, payload: memoryview) -> BlockFrame:
     gradient_codecs.check_bound(codec, len(payload))
     return BlockFrame(
         block=header.block,
-        step=_bounded("step", header.step),
-        version=_bounded("version", header.version),
+        step=bounded("step", header.step),
+        version=bounded("version", header.version),
         status=enum_value(BlockStatus, "status", header.status),
         codec=codec,
         crc=header.crc,
-        view=_bounded("view", header.view),
+        view=bounded("view", header.view),
         term=header.term,
-        age_ms=_bounded("age_ms", header.age_ms),
-        norm=_norm(header),
+        age_ms=bounded("age_ms", header.age_ms),
+        norm=norm_in(header),
         holds=header.holds,
         identical=header.identical,
         clocks=tuple(header.clocks),
@@ -397,7 +397,7 @@ def mask_bytes(mask: int) -> bytes:
     return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
 
 
-def _norm(header: Any) -> float:
+def norm_in(header: Any) -> float:
     norm: float = header.norm if header.HasField("norm") else NO_NORM
     if not is_norm(norm):
         raise invalid("norm", "a finite number >= 0, or -1", norm)
@@ -407,12 +407,12 @@ def _norm(header: Any) -> float:
 # --- Protobuf encoding of the header and payload fields
 
 
-def join_frame(header: bytes, payload: bytes | memoryview) -> bytes:
-    """Encode the header and the payload as one message, copying the payload once. Omit an empty payload."""
+def join_frame(header: bytes, *payloads: bytes | memoryview) -> bytes:
+    """Encode the header and the concatenated payloads as one message, with one copy. Omit an empty payload."""
     prefix = b"\x0a" + varint(len(header)) + header
-    if not len(payload):
+    if not (size := sum(map(len, payloads))):
         return prefix
-    return b"".join((prefix, b"\x7a", varint(len(payload)), payload))
+    return b"".join((prefix, b"\x7a", varint(size), *payloads))
 
 
 def split_frame(data: bytes) -> tuple[memoryview, memoryview] | None:
@@ -434,7 +434,10 @@ def split_frame(data: bytes) -> tuple[memoryview, memoryview] | None:
     return view[start:end], view[payload_start:]
 
 
-def _split(data: bytes, header_kind: Any, frame_kind: Any) -> tuple[Any, memoryview]:
+def parse_frame(
+    data: bytes, header_kind: Any, frame_kind: Any, bytes_max: int = PAYLOAD_BYTES_MAX
+) -> tuple[Any, memoryview]:
+    """Return the parsed header of a gRPC message, and a view of its payload. May raise `Refusal`."""
     parts = split_frame(data)
     try:
         if parts is not None:
@@ -452,8 +455,8 @@ def _split(data: bytes, header_kind: Any, frame_kind: Any) -> tuple[Any, memoryv
             expected=frame_kind.DESCRIPTOR.name,
             received=f"{len(data)} bytes",
         ) from None
-    if len(payload) > PAYLOAD_BYTES_MAX:
-        raise invalid("payload", f"at most {PAYLOAD_BYTES_MAX} bytes", f"{len(payload)} bytes", reason=Reason.TOO_LARGE)
+    if len(payload) > bytes_max:
+        raise invalid("payload", f"at most {bytes_max} bytes", f"{len(payload)} bytes", reason=Reason.TOO_LARGE)
     return header, payload
 
 
@@ -480,6 +483,20 @@ def _read_varint(data: bytes, at: int) -> tuple[int, int]:
 
 
 # --- The hello frame
+
+
+def encode_hello(hello: Hello) -> bytes:
+    return join_frame(pb.PushHeader(hello=_hello_to_proto(hello)).SerializeToString())
+
+
+def decode_hello(data: bytes) -> Hello:
+    """Parse the first frame of a stream. If it is invalid, raise a `Refusal` that names the field."""
+    header, payload = parse_frame(data, pb.PushHeader, pb.PushFrame)
+    if not header.HasField("hello"):
+        raise invalid("hello", "a first frame with a hello", "a frame without one")
+    if len(payload):
+        raise invalid("payload", "none in a first frame", f"{len(payload)} bytes")
+    return _hello_from_proto(header.hello)
 
 
 def _hello_to_proto(hello: Hello) -> Any:
@@ -511,14 +528,14 @@ def _hello_from_proto(message: Any) -> Hello:
     return Hello(
         cluster=message.cluster,
         group=message.group,
-        model=_bounded("hello.model", message.model),
+        model=bounded("hello.model", message.model),
         generation=message.generation,
-        placement_epoch=_bounded("hello.placement_epoch", message.placement_epoch),
-        view=_bounded("hello.view", message.view),
+        placement_epoch=bounded("hello.placement_epoch", message.placement_epoch),
+        view=bounded("hello.view", message.view),
         rank=message.rank,
-        lease_epoch=_bounded("hello.lease_epoch", message.lease_epoch),
+        lease_epoch=bounded("hello.lease_epoch", message.lease_epoch),
         want_weights=message.want_weights,
-        initialization_epoch=_bounded("hello.initialization_epoch", message.initialization_epoch),
+        initialization_epoch=bounded("hello.initialization_epoch", message.initialization_epoch),
         protocol=message.protocol,
         weights_codec=enum_value(Codec, "hello.weights_codec", message.weights_codec or Codec.FP32),
         lane=message.lane,
@@ -528,7 +545,7 @@ def _hello_from_proto(message: Any) -> Hello:
     )
 
 
-def _bounded(field: str, value: int) -> int:
+def bounded(field: str, value: int) -> int:
     if value >= STEP_MAX:
         raise invalid(field, f"less than {STEP_MAX}", value)
     return value

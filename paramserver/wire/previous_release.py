@@ -5,7 +5,11 @@ Delete this module and its uses in the release after 0.13.0, and reserve the pro
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
+
+from paramserver.wire.runs import Run
 
 FEATURES = frozenset(
     {
@@ -48,3 +52,21 @@ NODE_STATUS: dict[str, Any] = {"can_rebalance": True}
 """Fields of `NodeStatus`. Without them, the metadata group's leader rejects a rebalance."""
 DIRECTORY: dict[str, Any] = {"repeats": True}
 """Fields of `Directory`. Without them, a server that is cut off trusts its access tokens forever."""
+BUNDLE_BLOCKS_MAX = 16
+BUNDLE_BYTES_MAX = 3 << 20
+"""The limits of an asynchronous push that a leader logs in one entry, counting dense blocks as float32."""
+
+
+def single_blocks(run: Run, numbers: Sequence[int], *, bundle: bool) -> list[Run]:
+    """Cut a run into the frames that a leader accepts if its first response lacks `Reply.runs`.
+
+    `numbers` has the number of each block. With `bundle`, the frames share one log entry (`PushHeader.bundled`). That
+    needs `Reply.bundles`, and a run within the limits of a bundle. A run with a position must be a bundle.
+    """
+    frames = [
+        replace(run, block=number, blocks=(block,), bundled=bundle, position=b"", base_version=None)
+        for number, block in zip(numbers, run.blocks, strict=True)
+    ]
+    frames[0].base_version = run.base_version
+    frames[-1].bundled, frames[-1].position = False, run.position
+    return frames
