@@ -107,7 +107,7 @@ def test_push_that_no_call_asks_about_completes(cluster, client):
     cluster.wait_for(lambda: model.step == 5, "the step", 100)
 
 
-@pytest.mark.parametrize("place", [(Lane, "receive_small"), (AsyncEngine, "_note"), (DirectTask, "set_result")])
+@pytest.mark.parametrize("place", [(Lane, "receive_small"), (AsyncEngine, "_note"), (DirectTask, "settle")])
 def test_ctrl_c_while_the_script_receives_loses_nothing(client, monkeypatch, place):
     model, (owner, name), interrupted = started(client), place, False
     original = getattr(owner, name)

@@ -9,9 +9,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import contextvars
-import math
 import threading
-import time
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
@@ -19,87 +17,42 @@ from paramserver.common.polling import BatchingSelector
 from paramserver.errors import Closed
 from paramserver.worker.concurrency import interpreter_exit
 from paramserver.worker.concurrency.callbacks import Callbacks
+from paramserver.worker.concurrency.jobs import STOP_TIMEOUT_S, Job
 from paramserver.worker.concurrency.user_threads import run_in_thread
 
 T = TypeVar("T")
 
-STOP_TIMEOUT_S = 5.0
-LOOK_S = 0.5
-"""How often a waiting thread wakes up to check for Ctrl-C. If the signal arrives between CPython's last check and the
-blocking system call, it does not interrupt the wait. On a busy machine, this happens to one signal in a few hundred.
-"""
 
-
-def outcome(future: concurrent.futures.Future[T], timeout_s: float = math.inf) -> T:
-    """Wait for `future`, and return its result or raise its exception.
-
-    Raise TimeoutError after `timeout_s`, and KeyboardInterrupt within `LOOK_S` of Ctrl-C.
-    """
-    deadline = time.monotonic() + timeout_s
-    while True:
-        left_s = deadline - time.monotonic()
-        try:
-            return future.result(max(0.0, min(left_s, LOOK_S)))
-        except TimeoutError:
-            if future.done():
-                return future.result()
-            if left_s <= LOOK_S:
-                raise
-
-
-class LoopTask(concurrent.futures.Future[T]):
-    """The future of a coroutine that runs on a `LoopThread`. After `stop`, it raises CancelledError."""
+class LoopTask(Job[T]):
+    """The job of a coroutine that runs on a `LoopThread`."""
 
     def __init__(self, thread: LoopThread, coroutine: Coroutine[Any, Any, T], awaits: Coroutine[Any, Any, Any]) -> None:
-        super().__init__()
-        self._thread = thread
+        super().__init__(thread)
         self._coroutine = coroutine
         self._awaits = awaits
         self._task: asyncio.Task[T] | None = None
-        # Mark the future as running. Otherwise `cancel()` could mark it as done while the coroutine is still running.
-        self.set_running_or_notify_cancel()
-
-    @property
-    def own_thread(self) -> bool:
-        """Whether the current thread is the loop thread or the callback thread.
-
-        Neither may wait for this task. The loop thread would deadlock, and the callback thread would block all other
-        callbacks.
-        """
-        return self._thread.inside
-
-    def stop(self) -> None:
-        """Request cancellation without waiting. The task is done once its coroutine has exited."""
-        self._thread.call_soon(self._cancel)
-
-    def end(self) -> None:
-        """Cancel the task and wait until it has stopped, so that the caller can reuse the buffers that it passed."""
-        self.stop()
-        if not self.own_thread:
-            concurrent.futures.wait([self], STOP_TIMEOUT_S)
-
-    def call_back(self, function: Callable[[], Any]) -> None:
-        """Call `function()` on the callback thread when the task is done, or immediately if it is already done."""
-        self.add_done_callback(lambda _: self._thread.call_back(function))
 
     def begin(self) -> None:
         """Start the coroutine. This must run on the loop thread."""
         self._task = asyncio.get_running_loop().create_task(self._coroutine)
-        self._task.add_done_callback(self._ended)
+        self._task.add_done_callback(self._task_ended)
 
     def _cancel(self) -> None:
         if self._task is not None:
             self._task.cancel()
 
-    def _ended(self, task: asyncio.Task[T]) -> None:
+    def _start_callbacks(self) -> None:
+        self._run_callbacks()  # A task ends on the loop thread.
+
+    def _task_ended(self, task: asyncio.Task[T]) -> None:
         # If the task was cancelled before it started, the inner coroutine was never awaited and must be closed.
         self._awaits.close()
         if task.cancelled():
-            self.set_exception(concurrent.futures.CancelledError())
+            self.settle(error=concurrent.futures.CancelledError())
         elif (error := task.exception()) is not None:
-            self.set_exception(error)
+            self.settle(error=error)
         else:
-            self.set_result(task.result())
+            self.settle(task.result())
 
 
 class _Loop(asyncio.SelectorEventLoop):
@@ -154,6 +107,10 @@ class LoopThread:
             self._callbacks.call(function)
         else:
             function()
+
+    def wait_for(self, job: Job[Any], timeout_s: float) -> None:
+        """Block the calling thread until the job is done or the time is up. The simulator waits on its own clock."""
+        job.block(timeout_s)
 
     def submit(self, coroutine: Coroutine[Any, Any, T], awaits: Coroutine[Any, Any, Any] | None = None) -> LoopTask[T]:
         """Start `coroutine` on the loop.

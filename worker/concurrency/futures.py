@@ -9,7 +9,7 @@ from typing import Any, Generic, TypeVar
 
 from paramserver.errors import Cancelled, FailedPrecondition, ParameterServerError
 from paramserver.worker.concurrency import interpreter_exit
-from paramserver.worker.concurrency.event_loop import LoopTask, outcome
+from paramserver.worker.concurrency.jobs import Job
 from paramserver.worker.transport.retry import Budget
 
 T = TypeVar("T")
@@ -32,7 +32,7 @@ class Future(Generic[T]):
     """
 
     def __init__(
-        self, job: LoopTask[T], budget: Budget, what: str, why: Callable[[], str], check: Callable[[], None]
+        self, job: Job[T], budget: Budget, what: str, why: Callable[[], str], check: Callable[[], None]
     ) -> None:
         self._job = job
         self._budget = budget
@@ -40,6 +40,8 @@ class Future(Generic[T]):
         self._why = why
         self._check = check
         self._observed = False
+        self._assist: Callable[[float], None] | None = None
+        """Lets a waiting thread work on the call for up to this many seconds, instead of being woken by another."""
 
     def result(self, timeout: float | None = None) -> T:
         """Wait for the call and return its result.
@@ -65,16 +67,17 @@ class Future(Generic[T]):
 
     def _wait(self, timeout: float | None) -> T:
         self._check()
-        if not self._job.done():
+        job, budget = self._job, self._budget if timeout is None else Budget(timeout, self._what)
+        if not job.done():
             self._refuse_in_callbacks()
-        budget = self._budget if timeout is None else Budget(timeout, self._what)
+            if self._assist is not None:
+                self._assist(min(budget.timeout_s, self._budget.timeout_s))
+            while not job.done():
+                # Progress may move the deadline during the wait.
+                if not job.wait(budget.remaining_s + (GRACE_S if timeout is None else 0)) and budget.expired:
+                    raise budget.exceeded(self._why())
         try:
-            while True:
-                try:
-                    return outcome(self._job, budget.remaining_s + (GRACE_S if timeout is None else 0))
-                except TimeoutError:
-                    if budget.expired or self._job.done():  # Otherwise, progress has moved the deadline.
-                        raise
+            return job.result()
         except concurrent.futures.CancelledError:
             interpreter_exit.block_if_exiting()
             raise Cancelled(f"{self._what} was cancelled", "the client was closed while it ran") from None
@@ -132,11 +135,11 @@ async def settled(future: Future[T]) -> T:
     """Await the result on the caller's event loop. On cancellation, cancel the call and wait until it has stopped."""
     loop, done = asyncio.get_running_loop(), asyncio.Event()
 
-    def tell(_: object) -> None:
+    def tell() -> None:
         if not loop.is_closed():
             loop.call_soon_threadsafe(done.set)
 
-    future._job.add_done_callback(tell)
+    future._job.when_done(tell)
     try:
         await done.wait()
     except asyncio.CancelledError:

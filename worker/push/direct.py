@@ -17,7 +17,6 @@ rests, and the script's thread receives the next response itself. Whatever else 
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import threading
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -61,7 +60,7 @@ class DirectTask(LoopTask[T]):
     def finish(self) -> None:
         self.end_step(self.flight)
         self.value = self._result_of(self.flight)
-        self.set_result(self.value)
+        self.settle(self.value)
         self.is_finished = True
         self._coroutine.close()
 
@@ -93,8 +92,8 @@ class DirectTask(LoopTask[T]):
                 self._wake_receiver()
         return self.is_finished or super().done()
 
-    def add_done_callback(self, fn: Callable[[concurrent.futures.Future[T]], object]) -> None:
-        super().add_done_callback(fn)
+    def when_done(self, function: Callable[[], Any]) -> None:
+        super().when_done(function)
         if not self.is_finished:
             self._wake_receiver()
 
@@ -102,7 +101,7 @@ class DirectTask(LoopTask[T]):
         if self.done():
             self._thread.call_back(function)
         else:  # A callback must not run on the receiving thread, which its next push needs.
-            self.add_done_callback(lambda _: self._thread.call_soon(partial(self._thread.call_back, function)))
+            self.when_done(lambda: self._thread.call_soon(partial(self._thread.call_back, function)))
 
     def _cancel(self) -> None:
         if not self.done():

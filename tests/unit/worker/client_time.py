@@ -12,8 +12,7 @@ from typing import Any
 
 import pytest
 
-from paramserver.worker.api.client import client
-from paramserver.worker.concurrency import event_loop, futures
+from paramserver.worker.concurrency import event_loop
 from paramserver.worker.concurrency.calls import Calls
 from paramserver.worker.transport.retry import Budget
 from tests.unit.skipping import Clock, skip_waits
@@ -44,16 +43,15 @@ def skip_client_waits(monkeypatch: pytest.MonkeyPatch) -> Clock:
             self.call_soon_threadsafe(begin)
             over.wait()
 
-    def outcome(job: Any, timeout_s: float) -> Any:
-        over = threading.Event()
-        job.add_done_callback(lambda _: over.set())
-        job._thread._loop.wait(over, timeout_s)
-        return job.result(0)
+    def wait_for(thread: Any, job: Any, timeout_s: float) -> None:
+        if not thread._stopped:
+            over = threading.Event()
+            job.when_done(over.set)
+            thread._loop.wait(over, timeout_s)
 
     monkeypatch.setattr(event_loop, "_Loop", Loop)
     monkeypatch.setattr(Budget.__init__, "__defaults__", (clock,))
     monkeypatch.setattr(Calls.__init__, "__defaults__", (None, clock))
-    monkeypatch.setattr(futures, "outcome", outcome)
-    monkeypatch.setattr(client, "outcome", outcome)
+    monkeypatch.setattr(event_loop.LoopThread, "wait_for", wait_for)
     monkeypatch.setattr(helpers, "time", SimpleNamespace(sleep=lambda for_s: loops[-1].wait(threading.Event(), for_s)))
     return clock

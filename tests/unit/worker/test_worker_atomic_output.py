@@ -17,7 +17,7 @@ from paramserver.numerics.optimizers import sgd
 from paramserver.wire.frames import BlockFrame, BlockStatus
 from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.api.model.model import Model
-from paramserver.worker.concurrency import futures
+from paramserver.worker.concurrency import jobs
 from paramserver.worker.concurrency.event_loop import LoopThread
 from paramserver.worker.pull import destination
 from paramserver.worker.types.tensors import Tensors
@@ -106,11 +106,11 @@ def test_ctrl_c_during_the_final_copy_waits_for_it_to_finish(client: Client, mon
     """
     monkeypatch.setattr("paramserver.worker.api.model.pull.BRIEF_ELEMENTS", 0)
     floats, copying = destination.floats, threading.Event()
-    outcome, waiting = futures.outcome, threading.Event()
+    block, waiting = jobs.Job.block, threading.Event()
 
     def await_outcome(*args: Any) -> Any:
         waiting.set()
-        return outcome(*args)
+        return block(*args)
 
     def slowly(values: Any, out: Any) -> Any:
         if not copying.is_set():
@@ -125,7 +125,7 @@ def test_ctrl_c_during_the_final_copy_waits_for_it_to_finish(client: Client, mon
     model.push(gradients(0)).result()
     expected = bits(model.pull())
     monkeypatch.setattr(destination, "floats", slowly)
-    monkeypatch.setattr(futures, "outcome", await_outcome)
+    monkeypatch.setattr(jobs.Job, "block", await_outcome)
     with pytest.raises(KeyboardInterrupt):
         model.pull(out=weights)
     assert bits(weights) == expected

@@ -23,7 +23,7 @@ from paramserver.net.channels import open_async_channel
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import Hello, decode_push, encode_block
 from paramserver.worker.cluster.routing import Routes
-from paramserver.worker.concurrency.event_loop import LoopThread, outcome
+from paramserver.worker.concurrency.event_loop import LoopThread
 from paramserver.worker.push.stream import GroupPusher
 from paramserver.worker.transport import channels
 from paramserver.worker.transport.channels import GrpcPushStream
@@ -236,7 +236,7 @@ def test_a_push_to_a_dead_server_waits_for_the_next_leader(announced: str, monke
             one.bind(("127.0.0.1", 0))
         thread = LoopThread("test")
         try:
-            waits = outcome(thread.submit(waits_s(*(f"127.0.0.1:{one.getsockname()[1]}" for one in (first, second)))))
+            waits = thread.submit(waits_s(*(f"127.0.0.1:{one.getsockname()[1]}" for one in (first, second)))).result()
         finally:
             thread.stop()
     assert [one >= 3600 for one in waits] == [True] * (announced == "during the wait")
@@ -276,7 +276,7 @@ def test_a_failed_write_keeps_the_servers_status(wrapped: bool) -> None:
     server.start()
     thread = LoopThread("test")
     try:
-        assert outcome(thread.submit(status(port))).name == ("NOT_FOUND" if wrapped else "INTERNAL")
+        assert thread.submit(status(port)).result().name == ("NOT_FOUND" if wrapped else "INTERNAL")
     finally:
         failed.set()
         thread.stop()

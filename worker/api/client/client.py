@@ -73,7 +73,6 @@ from paramserver.worker.cluster.routing import Route, Routes
 from paramserver.worker.cluster.session_follower import SessionFollower
 from paramserver.worker.concurrency import interpreter_exit
 from paramserver.worker.concurrency.calls import SPAWN_HINT, Calls, forked_after_connecting
-from paramserver.worker.concurrency.event_loop import outcome
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.concurrency.within import within
@@ -738,7 +737,7 @@ class Client(ClientLocks, ModelAdmin):
         for handle in readers:
             handle.close(release=False)
         try:
-            outcome(self._calls.thread.submit(self._shut()), CLOSE_TIMEOUT_S)
+            self._calls.thread.submit(self._shut()).result(CLOSE_TIMEOUT_S)
         except (ParameterServerError, TimeoutError):
             pass  # Any connection that is still open closes when the process exits.
         self._calls.thread.stop()

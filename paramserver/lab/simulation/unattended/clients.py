@@ -25,27 +25,13 @@ from paramserver.wire.methods import Method
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.cluster.session import Session
 from paramserver.worker.concurrency.calls import Calls
-from paramserver.worker.concurrency.event_loop import LoopTask, LoopThread
+from paramserver.worker.concurrency.event_loop import LoopThread
+from paramserver.worker.concurrency.jobs import Job
 from paramserver.worker.pull.replicas import PullPolicy
 from paramserver.worker.transport.network import PushMethod
 from paramserver.worker.transport.retry import TIMEOUT_S
 
 T = TypeVar("T")
-
-
-class _Task(LoopTask[T]):
-    def result(self, timeout: float | None = None) -> T:
-        """Ignore the timeout, which is in real seconds. Each call also enforces its own, on virtual time."""
-        self._wait()
-        return super().result()
-
-    def end(self) -> None:
-        self.stop()
-        self._wait()
-
-    def _wait(self) -> None:
-        if not self.done():
-            current_program().wait(lambda wake: self.add_done_callback(lambda _: wake()))
 
 
 class _Thread(LoopThread):
@@ -75,10 +61,10 @@ class _Thread(LoopThread):
         for action in backlog:
             self.later(0, action)
 
-    def submit(self, coroutine: Coroutine[Any, Any, T], awaits: Coroutine[Any, Any, Any] | None = None) -> LoopTask[T]:
-        task = _Task(self, coroutine, awaits or coroutine)
-        self.call_soon(task.begin)
-        return task
+    def wait_for(self, job: Job[Any], timeout_s: float) -> None:
+        """Ignore the timeout, which is in real seconds. Each call also enforces its own, on virtual time."""
+        if not job.done():
+            current_program().wait(job.when_done)
 
     def call_soon(self, function: Any) -> bool:
         self.loop.call_soon(function)
