@@ -1,5 +1,7 @@
 """A lookup that had to wait reports the index that its replica applied after the version was chosen."""
 
+from dataclasses import replace
+
 import pytest
 
 from paramserver.server.reads.local_rows import LocalRows
@@ -12,10 +14,10 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    when_ready = LocalRows._when_ready
+    when_ready = LocalRows.when_ready
 
-    async def with_newest_index(self, wanted, part, confirmed):
-        ready = await when_ready(self, wanted, part, confirmed)
-        return self._ready(wanted, part, ready.version, ready.age_ms)
+    async def with_newest_index(self, need, *others, **options):
+        part, head = await when_ready(self, need, *others, **options)
+        return replace(part, applied=self._applied(need.group)), head
 
-    monkeypatch.setattr(LocalRows, "_when_ready", with_newest_index)
+    monkeypatch.setattr(LocalRows, "when_ready", with_newest_index)

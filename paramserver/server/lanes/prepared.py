@@ -72,8 +72,8 @@ class PreparedLane:
             response = self._lookups.respond_at_once(request) if self._pace.take_free_turn() else None
             if response is None:
                 self._start(self._lookups.respond_later(request, self._send, ROWS_BYTES_MAX))
-            elif rest := self._send_small(response):
-                self._start(self._send([rest]))
+            elif self._send_some(response):
+                self._start(self._send(response))
         except BlockingIOError:
             return
         except (OSError, Refusal):
@@ -112,15 +112,6 @@ class PreparedLane:
             if not isinstance(error, OSError):  # This includes the `TimeoutError` of a client that does not read.
                 log.error("a lookup failed", exc_info=error)
             self._end()
-
-    def _send_small(self, buffers: list[memoryview]) -> memoryview | None:
-        """Send a response that is no larger than a piece without waiting, and return what is left."""
-        data = b"".join(buffers)
-        try:
-            sent = self._socket.send(data)
-        except BlockingIOError:
-            sent = 0
-        return None if sent == len(data) else memoryview(data)[sent:]
 
     def _send_some(self, buffers: list[memoryview]) -> bool:
         """Send up to one piece without waiting, and remove it from `buffers`. Return whether anything is left.

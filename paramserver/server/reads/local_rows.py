@@ -1,8 +1,11 @@
-"""Reads rows of one model from this node's replicas, for keys in any order (T3 lookups-change-nothing).
+"""Reads rows from this node's replicas. Every handler of lookups uses `LocalRows`.
 
-`PullService` decides whether a replica's version, clocks and consistency suffice, exactly as it does for `Lookup` and
-`Pull`. A request that needs no waiting is served by `at_once`, without a task. Once a part has served a model, it
-checks only what can change from one request to the next.
+A read has two stages. First, each part must be *ready*: its replica has the requested version, edits and consistency.
+`PullService` decides that and reports all errors, because an empty placeholder block carries the part's version. Then
+the rows are copied (`copying.py`). The event loop does that if they are few and no update holds them. Otherwise, a
+thread does.
+
+`at_once` does both without a task, if nothing must be awaited. That saves a third of a small lookup's CPU time.
 """
 
 from __future__ import annotations
@@ -10,33 +13,34 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import field, replace
 from functools import partial
-from typing import NamedTuple
-
-import numpy as np
+from typing import TypeVar
 
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId
 from paramserver.numerics.tables.spec import TableSpec
-from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.calls.futures import result_of
 from paramserver.server.calls.handlers import SERVER_DEADLINE_MS
 from paramserver.server.peers.groups import Groups
+from paramserver.server.reads.copying import Keys, ReadyPart, Rows, copy_rows
 from paramserver.server.reads.freshness import Confirmation
 from paramserver.server.reads.pull import PullRequirement, PullService, checked
-from paramserver.server.rpc.tables import INLINE_BYTES_MAX, LOOKUP_THREAD, check_edits, reject_if_behind, rows_gone
 from paramserver.server.shard.leader.leader import ShardLeader
 from paramserver.server.shard.machine.tables.shard import TableShard
-from paramserver.server.shard.machine.tables.store.row_store import StepGone
-from paramserver.wire.prepared import EXACT, LINEARIZABLE, ROWS_BYTES_MAX, PartRead, Request
+from paramserver.wire.frames import BlockFrame
+from paramserver.wire.prepared import EXACT, LINEARIZABLE, ROWS_BYTES_MAX, Request
 
-LOCK_S = 0.001
-"""How long the event loop waits for an update to release a table. A small update ends sooner than the lookup could be
-passed to a thread and back.
+LOOKUP_THREAD = "lookup"
+INLINE_BYTES_MAX = 256 << 10
+"""Up to this size, reading the rows on the event loop costs the loop less than passing the work to a thread."""
+BEHIND_STEPS_MAX = 4
+"""A follower rejects a lookup if it is more than this many steps behind the requested version. The client then tries
+another replica without waiting for a timeout.
 """
 NOTHING_CONFIRMED: Mapping[GroupId, Confirmation] = {}
+
+Result = TypeVar("Result")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -50,154 +54,114 @@ class TableModel:
     blocks: int
     """The number of dense blocks, which precede the blocks that represent the parts."""
     tables: Sequence[TableSpec]
-    served: dict[int, _Served] = field(default_factory=dict, compare=False)
-    """The local parts that have passed all checks for this model."""
-
-
-@dataclass(frozen=True, slots=True)
-class Rows:
-    """The rows of all keys of a request, in their order, and the state of each wanted part."""
-
-    values: Flat
-    age_ms: int
-    parts: list[PartRead]
-
-
-class _Served(NamedTuple):
-    """Identifies a shard that has passed all checks. An idle connection must not keep a deleted shard in memory."""
-
-    group: GroupId
-    block: int
-    create: object
-    """The shard's record of its model, generation and placement."""
-
-
-@dataclass(frozen=True, slots=True)
-class _Ready:
-    """A part whose replica satisfies a request now."""
-
-    shard: TableShard
-    version: int
-    age_ms: int
-    applied: int
 
 
 class LocalRows:
-    """Serves lookups of all models. Use it only on the event loop."""
+    """Serves lookups of all models. Use it only on the event loop. All methods may raise `Refusal`."""
 
     def __init__(self, groups: Groups, replicas: Mapping[GroupId, ShardLeader], puller: PullService) -> None:
         self._groups = groups
         self._replicas = replicas
         self._puller = puller
-        self._on_thread = 0
-        """The number of lookups that the lookup thread has yet to finish."""
 
     def at_once(
         self, model: TableModel, request: Request, confirmed: Mapping[GroupId, Confirmation] = NOTHING_CONFIRMED
     ) -> Rows | None:
-        """Return the rows, or None if the caller must use `later`. Raises `Refusal`.
+        """Return the rows, or None if the caller must use `later`.
 
         `confirmed` has the confirmations that began after a linearizable request had arrived.
         """
-        size = rows_bytes(model, request)
-        if size > INLINE_BYTES_MAX:
+        size_bytes = rows_bytes(model, request)
+        if size_bytes > INLINE_BYTES_MAX:
             return None
-        ready = []
-        for part, version, edits in request.wanted:
-            one = self._still_ready(model, request, part, version) or self._checked(
-                model, request, part, version, confirmed
-            )
-            if one is None or (edits and one.shard.edits.count < edits):
+        parts = []
+        for wanted in request.wanted:
+            if (part := self._ready_now(model, request, wanted, confirmed)) is None:
                 return None
-            ready.append(one)
-        # If lookups are already queued, a long update holds the lock, and waiting for it would only stall the loop.
-        rows = _gather(model, request, ready, size, lock_s=0 if self._on_thread else LOCK_S)
-        if isinstance(rows, Refusal):
-            raise rows
-        return rows
+            parts.append(part)
+        return _copy_on_loop(parts, request.keys, size_bytes)
 
-    def _checked(
-        self, model: TableModel, request: Request, part: int, version: int, confirmed: Mapping[GroupId, Confirmation]
-    ) -> _Ready | None:
-        """Apply all checks to a part, and return it if it satisfies the request now. Raises `Refusal`."""
-        wanted = _requirement(model, request, part, version)
-        if (found := self._puller.available(wanted, confirmed.get(wanted.group))) is None:
-            return None
-        ready = self._ready(wanted, part, *found)
-        model.served[part] = _Served(wanted.group, wanted.blocks[0], ready.shard.info.create)
-        return ready
+    async def later(self, model: TableModel, request: Request, *, reserve: Callable[[int], Awaitable[object]]) -> Rows:
+        """Wait until all parts are ready, and return the rows.
 
-    def _still_ready(self, model: TableModel, request: Request, part: int, version: int) -> _Ready | None:
-        """Return a part that has served this model before, if its current state satisfies the request."""
-        if (served := model.served.get(part)) is None or request.flags & LINEARIZABLE:
+        `reserve(size_bytes)` is awaited before large rows are read. It must hold that much memory until they are sent.
+        """
+        size_bytes = rows_bytes(model, request)
+        needs = [checked(_requirement(model, request, number, version)) for number, version, _ in request.wanted]
+        confirmed = await self._confirm(model, request)
+        if (rows := self.at_once(model, request, confirmed)) is not None:
+            return rows
+        parts = []
+        for need, (number, _, edits) in zip(needs, request.wanted, strict=True):
+            part, _ = await self.when_ready(need, edits, confirmed=confirmed.get(need.group))
+            if part.shard.info.create.part != number:
+                raise invalid("groups", "the group of each part of the model's tables", need.group)
+            parts.append(part)
+        if size_bytes > INLINE_BYTES_MAX:
+            await reserve(size_bytes)
+        return await self.copy(needs[0].group, parts, request.keys, size_bytes)
+
+    # --- The first stage
+
+    async def when_ready(
+        self,
+        need: PullRequirement,
+        min_edits: int,
+        *,
+        time_left_s: float | None = None,
+        confirmed: Confirmation | None = None,
+    ) -> tuple[ReadyPart, BlockFrame]:
+        """Wait until a part is ready. Return it with the frame of its placeholder block."""
+        shard = self._follower_shard(need.group, need.model)
+        if shard is not None and (version := shard.block_versions[-1].version) + BEHIND_STEPS_MAX < need.version:
+            raise Refusal(Reason.NOT_READY, f"this replica is at version {version}, far behind {need.version}")
+        # The replica may apply a step after the version is chosen. A quorum read must not count that step (R11).
+        applied_before = self._applied(need.group) or 0
+        async with contextlib.aclosing(self._puller.frames(need, time_left_s, confirmed)) as pulled:
+            head = await anext(pulled)
+        replica, applied = self._replicas.get(need.group), self._applied(need.group)
+        found = None if replica is None else replica.shard(need.model)
+        if found is None or applied is None:
+            raise Refusal(Reason.NOT_READY, "the replica or the model was removed during the lookup")
+        if not isinstance(found, TableShard) or head.block < found.info.layout.blocks:
+            raise invalid("block", "the part of a model's tables", head.block)
+        if found.edits.count < min_edits:
+            raise Refusal(Reason.NOT_READY, "this replica has not applied the latest writes and deletions of rows")
+        return ReadyPart(found, head.version, head.age_ms, min(applied_before, applied)), head
+
+    def _ready_now(
+        self, model: TableModel, request: Request, wanted: Sequence[int], confirmed: Mapping[GroupId, Confirmation]
+    ) -> ReadyPart | None:
+        """Return a part if its current state satisfies the request. If not, `when_ready` waits or finds the cause."""
+        number, version, edits = wanted
+        group = model.groups[number]
+        replica, applied = self._replicas.get(group), self._applied(group)
+        if replica is None or applied is None:
             return None
-        group, block, create = served
-        hosted, replica = self._groups.hosted.get(group), self._replicas.get(group)
-        if hosted is None or replica is None or (applied := hosted.handle.readable_index()) is None:
+        shard = replica.shard(model.model)
+        if not isinstance(shard, TableShard) or not _is_open_part(shard, model, number) or shard.edits.count < edits:
             return None
-        shard = hosted.machine.shards.get(model.model)
-        if shard is None or shard.info.create is not create:
-            return None
-        age_ms = self._puller.age_within(group, request.bounded_ms) if request.bounded_ms else 0
+        age_ms: int | None = 0
+        if request.bounded_ms:
+            age_ms = self._puller.age_within(group, request.bounded_ms)
+        elif request.flags & LINEARIZABLE:
+            age_ms = self._puller.age_of(group, confirmed.get(group))
         current = shard.block_versions[-1]
         if age_ms is None or (request.flags & EXACT and (current.version != version or shard.asynchronous)):
             return None
-        if not replica.serves_at_once(model.model, block, current, version, request.clocks):
+        if not replica.serves_at_once(model.model, model.blocks + number, current, version, request.clocks):
             return None
-        return _Ready(shard, current.version, age_ms, applied)
+        return ReadyPart(shard, current.version, age_ms, applied)
 
-    async def later(
-        self,
-        model: TableModel,
-        request: Request,
-        confirmed: Mapping[GroupId, Confirmation] = NOTHING_CONFIRMED,
-        *,
-        reserve: Callable[[int], Awaitable[object]],
-    ) -> Rows:
-        """Wait until the replicas satisfy the request, and return the rows. Raises `Refusal`.
-
-        `reserve(size)` is awaited before large rows are read. It must hold that much memory until they are sent.
-        """
-        size = rows_bytes(model, request)
-        wanted = [checked(_requirement(model, request, part, version)) for part, version, _ in request.wanted]
-        confirmed = confirmed or await self._catch_up(request, wanted)
-        if (rows := self.at_once(model, request, confirmed)) is not None:
-            return rows
-        ready = []
-        for one, (part, _, edits) in zip(wanted, request.wanted, strict=True):
-            reject_if_behind(self._replicas.get(one.group), one)
-            ready.append(await self._when_ready(one, part, confirmed.get(one.group)))
-            check_edits(ready[-1].shard, edits)
-        found = None
-        if size <= INLINE_BYTES_MAX:
-            found = _gather(model, request, ready, size, lock_s=0)
-        else:
-            await reserve(size)
-        if found is None:
-            found = await self._on_lookup_thread(wanted[0].group, partial(_gather, model, request, ready, size))
-        if isinstance(found, Refusal):
-            raise found
-        return found
-
-    async def _when_ready(self, wanted: PullRequirement, part: int, confirmed: Confirmation | None) -> _Ready:
-        """Wait until a part satisfies the request. Raises `Refusal`."""
-        # The replica may apply a step after the version is chosen. A quorum read must not count that step (R11).
-        hosted = self._groups.hosted.get(wanted.group)
-        applied = 0 if hosted is None else hosted.handle.readable_index() or 0
-        async with contextlib.aclosing(self._puller.frames(wanted, None, confirmed)) as pulled:
-            head = await anext(pulled)
-        ready = self._ready(wanted, part, head.version, head.age_ms)
-        return replace(ready, applied=min(applied, ready.applied))
-
-    async def _catch_up(self, request: Request, wanted: list[PullRequirement]) -> Mapping[GroupId, Confirmation]:
+    async def _confirm(self, model: TableModel, request: Request) -> Mapping[GroupId, Confirmation]:
         """Confirm the groups of a linearizable request, and those of followers that are too old for the request.
 
         A confirmation fetches the leader's commit index, which a follower would otherwise get only with a heartbeat.
         """
         groups = [
-            one.group
-            for one, (_, _, edits) in zip(wanted, request.wanted, strict=True)
-            if one.linearizable or self._lags(one, edits)
+            model.groups[wanted[0]]
+            for wanted in request.wanted
+            if request.flags & LINEARIZABLE or self._lags(model, request, wanted)
         ]
         try:
             async with asyncio.timeout(SERVER_DEADLINE_MS / 1000):
@@ -205,36 +169,59 @@ class LocalRows:
         except TimeoutError:
             raise Refusal(Reason.DEADLINE, "this replica's state was not confirmed in time") from None
 
-    def _lags(self, wanted: PullRequirement, edits: int) -> bool:
+    def _lags(self, model: TableModel, request: Request, wanted: Sequence[int]) -> bool:
         """Return whether a follower lacks state that the client has seen, and that is therefore committed."""
-        replica = self._replicas.get(wanted.group)
-        shard = None if replica is None or replica.leading_now else replica.shard(wanted.model)
-        if not isinstance(shard, TableShard):
+        number, _, edits = wanted
+        shard = self._follower_shard(model.groups[number], model.model)
+        if shard is None:
             return False
-        # An exact version may not exist yet, so the lookup waits for it instead.
-        return shard.edits.count < edits or (not wanted.exact and self._puller.available(wanted, None) is None)
+        if request.flags & EXACT:  # An exact version may not exist yet, so the lookup waits for it instead.
+            return shard.edits.count < edits
+        return self._ready_now(model, request, wanted, NOTHING_CONFIRMED) is None
 
-    def _ready(self, wanted: PullRequirement, part: int, version: int, age_ms: int) -> _Ready:
-        hosted = self._groups.hosted.get(wanted.group)
-        applied = None if hosted is None else hosted.handle.readable_index()
-        shard = None if hosted is None else hosted.machine.shards.get(wanted.model)
-        if applied is None or shard is None:
-            raise Refusal(Reason.NOT_READY, "the replica or the model was removed during the lookup")
-        # `available` and `frames` have checked that the shard has the block, but it could be a dense block.
-        is_part = isinstance(shard, TableShard) and wanted.blocks[0] >= shard.info.layout.blocks
-        if not is_part or shard.info.create.part != part:
-            raise invalid("groups", "the group of each part of the model's tables", wanted.group)
-        return _Ready(shard, version, age_ms, applied)
+    def _follower_shard(self, group: GroupId, model: int) -> TableShard | None:
+        replica = self._replicas.get(group)
+        shard = None if replica is None or replica.leading_now else replica.shard(model)
+        return shard if isinstance(shard, TableShard) else None
 
-    async def _on_lookup_thread(self, group: GroupId, gather: partial[Rows | Refusal | None]) -> Rows | Refusal:
+    def _applied(self, group: GroupId) -> int | None:
+        """Return the applied index of the group's replica, or None if this node has none that can be read."""
+        hosted = self._groups.hosted.get(group)
+        return None if hosted is None else hosted.handle.readable_index()
+
+    # --- The second stage
+
+    async def copy(self, group: GroupId, parts: Sequence[ReadyPart], keys: Keys, size_bytes: int) -> Rows:
+        """Copy the rows of ready parts, of which one is in `group`."""
+        rows = _copy_on_loop(parts, keys, size_bytes) if size_bytes <= INLINE_BYTES_MAX else None
+        if rows is None:
+            work = partial(copy_rows, parts, keys, size_bytes, may_wait=True)
+            rows = await self.on_thread(group, LOOKUP_THREAD, work)
+            assert rows is not None
+        return rows
+
+    async def on_thread(self, group: GroupId, thread: str, work: Callable[[], Result | Refusal]) -> Result:
+        """Run `work` on a thread of the group's replica. Return its result, or raise the `Refusal` that it returns."""
         if (replica := self._replicas.get(group)) is None:
             raise Refusal(Reason.NOT_READY, "the replica was removed during the lookup")
-        self._on_thread += 1
-        try:
-            found: Rows | Refusal = await result_of(partial(replica.run, LOOKUP_THREAD, gather))
-        finally:
-            self._on_thread -= 1
+        found: Result | Refusal = await result_of(partial(replica.run, thread, work))
+        if isinstance(found, Refusal):
+            raise found
         return found
+
+
+def _copy_on_loop(parts: Sequence[ReadyPart], keys: Keys, size_bytes: int) -> Rows | None:
+    rows = copy_rows(parts, keys, size_bytes, may_wait=False)
+    if isinstance(rows, Refusal):
+        raise rows
+    return rows
+
+
+def _is_open_part(shard: TableShard, model: TableModel, number: int) -> bool:
+    info = shard.info
+    create = info.create
+    is_same_model = create.generation == model.generation and create.placement_epoch == model.placement_epoch
+    return is_same_model and create.part == number and info.layout.blocks == model.blocks and info.is_open
 
 
 def rows_bytes(model: TableModel, request: Request) -> int:
@@ -269,38 +256,3 @@ def _requirement(model: TableModel, request: Request, part: int, version: int) -
         bounded_ms=request.bounded_ms,
         min_clocks=request.clocks,
     )
-
-
-def _gather(
-    model: TableModel, request: Request, ready: list[_Ready], size: int, lock_s: float = -1
-) -> Rows | Refusal | None:
-    """Read the rows, on any thread. Return None if a table stays locked for `lock_s`, where -1 means no limit."""
-    # Synchronous parts are read at one version. Asynchronous parts share no version, and are read as they are now.
-    version = None if ready[0].shard.asynchronous else min([one.version for one in ready])
-    newest = [0] * len(ready)
-    values, start = np.empty(size // 4, FLOAT), 0
-    for table, hashes in request.keys:
-        stop = start + model.tables[table].dim * len(hashes)
-        rows, start, missing = values[start:stop], stop, len(hashes)
-        for at, one in enumerate(ready):
-            if not missing:
-                break
-            store = one.shard.stores[table]
-            if not store.lock.acquire(True, lock_s):
-                return None
-            try:
-                missing -= store.lookup_own(hashes, version, rows)
-                if version is None and store.step > newest[at]:
-                    newest[at] = store.step
-            except StepGone:
-                return rows_gone(one.shard, version or 0)
-            finally:
-                store.lock.release()
-        if missing:
-            return invalid("keys", "hashes of the requested parts", f"{missing} others")
-    parts, age_ms = [], 0
-    for at, one in enumerate(ready):
-        read = one.version if version is None else version
-        parts.append(PartRead(read, max(read, newest[at]), one.shard.edits.count, one.applied))
-        age_ms = max(age_ms, one.age_ms)
-    return Rows(values, age_ms, parts)

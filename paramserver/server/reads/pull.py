@@ -147,23 +147,9 @@ class PullService:
                     payload=b"" if encoded is None else encoded.payload,
                 )
 
-    def available(self, wanted: PullRequirement, confirmed: Confirmation | None) -> tuple[int, int] | None:
-        """Return the version and the age of the first block, if `frames` would yield it without waiting."""
-        age_ms: int | None = 0
-        if wanted.bounded_ms:
-            age_ms = self.age_within(wanted.group, wanted.bounded_ms)
-        elif wanted.linearizable:
-            age_ms = confirmed.age_ms if confirmed and self._freshness.holds(wanted.group, confirmed) else None
-        if age_ms is None or wanted.unconfirmed:
-            return None
-        try:
-            found = self._replica(wanted.group).read(wanted.of(wanted.blocks[0]), _nothing)
-        except Refusal:
-            return None
-        if isinstance(found, Value):
-            return found.version, age_ms
-        found.cancel()
-        return None
+    def age_of(self, group: GroupId, confirmed: Confirmation | None) -> int | None:
+        """Return the age of a linearizable read's confirmation, or None if the read needs a new one."""
+        return confirmed.age_ms if confirmed is not None and self._freshness.holds(group, confirmed) else None
 
     def age_within(self, group: GroupId, bounded_ms: int) -> int | None:
         """Return the age of the replica's state, or None if it needs a new confirmation to satisfy the limit."""

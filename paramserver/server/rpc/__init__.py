@@ -3,8 +3,8 @@
 Training and reading:
 
 - `data`: the `Data` service, which serves push streams and pulls. Start here.
-- `tables`, `rank_values`: lookups in embedding tables, and small per-rank values.
-- `prepared`: lookups on prepared connections.
+- `tables`, `rank_values`: writes to embedding tables, and small per-rank values.
+- `lookup`, `prepared`: lookups in embedding tables, as single calls and on prepared connections.
 - `reader`: the `Reader` service, which reads rows and tensors by name for clients in other languages.
 - `watch`: announces leaders to clients.
 - `health`, `reflection`: gRPC's standard health check and reflection.

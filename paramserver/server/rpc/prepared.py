@@ -27,10 +27,11 @@ from paramserver.server.calls.pace import Pace
 from paramserver.server.calls.read_budget import NoRoom, WritingRoom
 from paramserver.server.lanes.prepared import PreparedLane
 from paramserver.server.lanes.pulls import ServedPullLanes
-from paramserver.server.observe.load import Load, StreamLoad
+from paramserver.server.observe.load import Load
 from paramserver.server.observe.reads import ReadLabels, read_labels
 from paramserver.server.peers.groups import Groups
-from paramserver.server.reads.local_rows import LocalRows, Rows, TableModel, rows_bytes
+from paramserver.server.reads.copying import Rows
+from paramserver.server.reads.local_rows import LocalRows, TableModel, rows_bytes
 from paramserver.server.security.tokens import check_model
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import prepared
@@ -119,23 +120,14 @@ class PreparedLookups:
         self._now_s = asyncio.get_running_loop().time
         self._labels: dict[tuple[int, bool], ReadLabels] = {}
         self._arrived_s = 0.0
-        self._probe: tuple[bytes | bytearray | None, Request] = None, Request(PROBE, 0, (), (), ())
-        """The last probe and its request. A witness receives the same one for every lookup."""
-        self._traffic: dict[int, StreamLoad] = {}
-        """The traffic counters of each part."""
 
     def decode(self, message: bytes | bytearray) -> Request:
         """Decode a request that has just arrived. Raises `Refusal`."""
-        if message == self._probe[0]:
-            return self._probe[1]
         self._arrived_s = self._now_s()
         try:
-            request = prepared.decode_request(message)
+            return prepared.decode_request(message)
         except ValueError as error:
             raise invalid("message", "a lookup", str(error)) from None
-        if request.flags & PROBE and not request.keys:
-            self._probe = message, request
-        return request
 
     def respond_at_once(self, request: Request) -> list[memoryview] | None:
         """Return the buffers of the response, or None if the caller must use `respond_later`."""
@@ -206,10 +198,9 @@ class PreparedLookups:
 
     def _served(self, request: Request, rows: Rows, reports: list[ReplicaReport]) -> list[memoryview]:
         data, load = rows.values.view("u1").data, self._service.load
-        if (part := request.wanted[0][0]) not in self._traffic:
-            self._traffic[part] = load.stream(self._model.groups[part], self._model.model)
-        self._traffic[part].pulled(len(data))
-        confirmed = request.bounded_ms or request.flags & (LINEARIZABLE | QUORUM)
+        load.stream(self._model.groups[request.wanted[0][0]], self._model.model).pulled(len(data))
+        # A quorum read has no age here. Only the client learns whether the reports confirm it, and else discards it.
+        confirmed = request.bounded_ms or request.flags & LINEARIZABLE
         load.reads.served(self._labels_of(request), self._now_s() - self._arrived_s, rows.age_ms if confirmed else None)
         return prepared.encode_response(crc32c(data), rows.age_ms, [*rows.parts, *reports], data)
 

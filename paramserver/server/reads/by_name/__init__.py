@@ -1,6 +1,5 @@
-"""The `Reader` service, which reads a model's rows and tensors by name at any server (R13 reads-by-name).
+"""Reads a model's rows and tensors by name at any server (R13 reads-by-name). The handlers are in `rpc/reader.py`.
 
-- `service`: the calls, with their checks and limits. Start here.
 - `models`: finds the model that has a name now.
 - `reads`: checks a request, divides it among the groups, and encodes the response.
 - `replicas`: fetches the pieces of a read at one version, from this node's replicas or from other nodes.

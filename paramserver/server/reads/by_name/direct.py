@@ -22,8 +22,7 @@ from paramserver.server.reads.by_name.reads import RowsRead
 from paramserver.server.reads.by_name.replicas import Progress
 from paramserver.server.reads.by_name.routing import Router
 from paramserver.server.reads.freshness import Confirmation, Freshness
-from paramserver.server.reads.local_rows import NOTHING_CONFIRMED, LocalRows
-from paramserver.server.rpc.tables import INLINE_BYTES_MAX
+from paramserver.server.reads.local_rows import INLINE_BYTES_MAX, NOTHING_CONFIRMED, LocalRows
 from paramserver.v1.reader_pb2 import GetRowsRequest
 from paramserver.wire.prepared import LINEARIZABLE, Request
 

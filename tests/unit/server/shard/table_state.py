@@ -11,11 +11,13 @@ from pathlib import Path
 import numpy as np
 
 from paramserver.common.checksum import crc32c
+from paramserver.common.errors import Reason, Refusal
 from paramserver.numerics.optimizers import sgd
 from paramserver.numerics.tables.batches import summed
 from paramserver.numerics.tables.keys import distinct, hashed
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.tables.spec import TableSpec
+from paramserver.server.reads.copying import ReadyPart, copy_rows
 from paramserver.server.shard.machine.commands import LoadRows, ReviseTables
 from paramserver.wire.frames import PushFrame
 from paramserver.wire.table_frames import cut, pack
@@ -64,10 +66,13 @@ def push(rank: Rank, step: int, frames: list[PushFrame] | None = None) -> None:
 
 def values(node: Node, keys=KEYS, version: int | None = None) -> set[float] | None:
     shard = node.machine.shards[MODEL]
-    rows = shard.lookup(
-        [distinct(np.array(keys)).hashes], shard.block_versions[-1].version if version is None else version
-    )
-    return None if rows is None else set(rows.tolist())
+    part = ReadyPart(shard, shard.block_versions[-1].version if version is None else version, age_ms=0, applied=0)
+    hashes = distinct(np.array(keys)).hashes
+    rows = copy_rows([part], [(0, hashes)], 4 * shard.stores[0].spec.dim * len(hashes), may_wait=True)
+    if isinstance(rows, Refusal):
+        assert rows.reason is Reason.GONE
+        return None
+    return set(rows.values.tolist())
 
 
 def stored() -> Node:

@@ -14,7 +14,8 @@ from paramserver.consensus.storage.errors import StorageFull
 from paramserver.numerics.codecs import Codec
 from paramserver.numerics.tables.keys import hashed
 from paramserver.numerics.tables.pages import Page
-from paramserver.server.rpc.tables import Lookup
+from paramserver.server.reads.local_rows import LocalRows
+from paramserver.server.rpc.lookup import Lookup
 from paramserver.server.shard.leader import streams
 from paramserver.server.shard.machine.commands import (
     EditRows,
@@ -349,5 +350,5 @@ def test_a_follower_that_is_far_behind_rejects_a_lookup_instead_of_waiting():
     follower.apply()
     request = pb.LookupRequest(group=GROUP, **MODEL_FIELDS, block=PART, version=5)
     with pytest.raises(Refusal, match="at version 0, far behind 5") as raised:
-        asyncio.run(anext(Lookup(request, None, {GROUP: follower.leader}, None).frames(None)))
+        asyncio.run(anext(Lookup(request, LocalRows(None, {GROUP: follower.leader}, None), None).frames(None)))
     assert raised.value.reason is Reason.NOT_READY

@@ -42,7 +42,7 @@ from paramserver.server.shard.machine.tables.alarms import drops_keys, warnings_
 from paramserver.server.shard.machine.tables.commands import UpdateRows, decode_rows, encode_rows
 from paramserver.server.shard.machine.tables.store import snapshots
 from paramserver.server.shard.machine.tables.store.room import missing_rows
-from paramserver.server.shard.machine.tables.store.row_store import PartView, RowStore, StepGone, ViewLost
+from paramserver.server.shard.machine.tables.store.row_store import PartView, RowStore, ViewLost
 from paramserver.wire.frames import PushKind
 from paramserver.wire.protos import RankView
 from paramserver.wire.table_frames import Bytes, joined, unpack, unpack_pieces
@@ -330,26 +330,15 @@ class TableShard(Shard):
             for view in views:
                 view.close()
 
-    def lookup(self, hashes: Sequence[Hashes], version: int | None) -> Flat | None:
-        """Return the rows for each table's keys, concatenated in the order of the tables.
-
-        If `version` is None, the current rows are read. The result is None if the requested version is not kept.
-        """
-        tables = self.info.create.spec.tables
-        asked = [(position, keys, tables[position]) for position, keys in enumerate(hashes) if keys.size]
-        flat = np.empty(sum(len(keys) * table.dim for _, keys, table in asked), FLOAT)
-        views, start = self._views_with_all_edits(), 0
-        for position, keys, table in asked:
-            out = flat[start : start + len(keys) * table.dim].reshape(len(keys), table.dim)
-            start += out.size
-            try:
-                if version is not None and views and views[0].step == version < self.stores[position].step - 1:
-                    out[:] = views[position].lookup(keys)
-                else:
-                    self.stores[position].lookup(keys, version, out)
-            except (StepGone, ViewLost):
-                return None
-        return flat
+    def lookup_pinned(self, table: int, hashes: Hashes, version: int | None, out: Flat) -> int:
+        """Like `RowStore.lookup_own`, for the pinned version. Raises `ViewLost` unless that is `version`."""
+        views = self._views_with_all_edits()
+        if not views or views[table].step != version:
+            raise ViewLost(f"version {version} is not pinned")
+        store = self.stores[table]
+        places = store.own_places(hashes)
+        out.reshape(-1, store.spec.dim)[places] = views[table].lookup(hashes[places])
+        return len(places)
 
     def _views_with_all_edits(self) -> tuple[PartView, ...]:
         """Return the pinned views unless they may lack an edit, because a lookup reports all edits as included."""

@@ -110,7 +110,7 @@ def test_interleaved_row_pieces_of_two_ranks_are_applied_once():
         machine.restore(iter([memoryview(b"".join(map(bytes, machine.snapshot())))]))
     shard = machine.shards[kit.MODEL]
     assert shard.block_versions[1].clocks == (1, 1)
-    assert set(shard.lookup([keys.hashes], None).tolist()) == {11}
+    assert set(shard.stores[0].lookup(keys.hashes)[1].flat) == {11}
 
 
 def test_rank_with_a_full_window_does_not_block_another():
