@@ -46,7 +46,9 @@ export class Reader {
         // A stale address may belong to another cluster, so give each of the other servers a chance.
         const isForeign = error.code === grpc.status.FAILED_PRECONDITION && attempt < this.stubs.length;
         const problem = `${grpc.status[error.code]}: ${error.details}`;
-        if (!RETRIED.includes(error.code) && !isForeign) throw new Error(problem);
+        // gRPC itself rejects a message above about 4 MiB, with a status that otherwise means overload.
+        const isTooLarge = error.code === grpc.status.RESOURCE_EXHAUSTED && error.details.includes("larger than max");
+        if (isTooLarge || (!RETRIED.includes(error.code) && !isForeign)) throw new Error(problem);
         problems.set(stub, problem);
         if (attempt === ATTEMPTS) throw new Error([...problems.values()].join("\n"));
         this.current = (this.stubs.indexOf(stub) + 1) % this.stubs.length;

@@ -307,9 +307,16 @@ message cannot succeed.
 
 
 def invalid(field: str, expected: str, received: object, *, reason: Reason = Reason.INVALID, hint: str = "") -> Refusal:
-    """Return a refusal that names an invalid field, the expected value and the received value."""
+    """Return a refusal that names an invalid field, the expected value and the received value.
+
+    A field that is too large gets INVALID_ARGUMENT, because callers that branch on the status would repeat the request
+    after RESOURCE_EXHAUSTED. That status remains for the cluster's capacity, which can become free.
+    """
     problem = Problem(field, expected, shown(received))
-    return Refusal(reason, str(problem), field=field, expected=expected, received=problem.received, hint=hint)
+    code = "INVALID_ARGUMENT" if reason is Reason.TOO_LARGE else None
+    return Refusal(
+        reason, str(problem), code=code, field=field, expected=expected, received=problem.received, hint=hint
+    )
 
 
 def refuse_problems(problems: Iterable[Problem]) -> None:

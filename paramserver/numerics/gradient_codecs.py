@@ -83,7 +83,7 @@ def _largest_payload(codec: PushCodec) -> int:
 
 
 def check_bound(codec: PushCodec, size_bytes: int) -> None:
-    """Raise `Refusal` (RESOURCE_EXHAUSTED) if a payload of this size would decode to more than BLOCK_BYTES_MAX."""
+    """Raise `Refusal` (TOO_LARGE) if a payload of this size would decode to more than BLOCK_BYTES_MAX."""
     if size_bytes > (most := _largest_payload(codec)):
         expected = f"at most {most} bytes of {codec.name}, which is a block of {BLOCK_BYTES_MAX} bytes"
         raise invalid("payload", expected, f"{size_bytes} bytes", reason=Reason.TOO_LARGE)

@@ -7,7 +7,8 @@ from paramserver.v1 import reader_pb2 as paramserver_dot_v1_dot_reader__pb2
 
 class ReaderStub(object):
     """Every call is safe to repeat. After UNAVAILABLE, DEADLINE_EXCEEDED or RESOURCE_EXHAUSTED, wait briefly and repeat it
-    at another server. An error ends a stream.
+    at another server. The exception is gRPC's own RESOURCE_EXHAUSTED with "larger than max" in its message, which means
+    that the request is too large. An error ends a stream.
     """
 
     def __init__(self, channel):
@@ -40,7 +41,8 @@ class ReaderStub(object):
 
 class ReaderServicer(object):
     """Every call is safe to repeat. After UNAVAILABLE, DEADLINE_EXCEEDED or RESOURCE_EXHAUSTED, wait briefly and repeat it
-    at another server. An error ends a stream.
+    at another server. The exception is gRPC's own RESOURCE_EXHAUSTED with "larger than max" in its message, which means
+    that the request is too large. An error ends a stream.
     """
 
     def GetRows(self, request, context):
@@ -102,7 +104,8 @@ def add_ReaderServicer_to_server(servicer, server):
  # This class is part of an EXPERIMENTAL API.
 class Reader(object):
     """Every call is safe to repeat. After UNAVAILABLE, DEADLINE_EXCEEDED or RESOURCE_EXHAUSTED, wait briefly and repeat it
-    at another server. An error ends a stream.
+    at another server. The exception is gRPC's own RESOURCE_EXHAUSTED with "larger than max" in its message, which means
+    that the request is too large. An error ends a stream.
     """
 
     @staticmethod

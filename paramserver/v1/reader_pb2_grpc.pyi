@@ -21,7 +21,8 @@ class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type:
 
 class ReaderStub:
     """Every call is safe to repeat. After UNAVAILABLE, DEADLINE_EXCEEDED or RESOURCE_EXHAUSTED, wait briefly and repeat it
-    at another server. An error ends a stream.
+    at another server. The exception is gRPC's own RESOURCE_EXHAUSTED with "larger than max" in its message, which means
+    that the request is too large. An error ends a stream.
     """
 
     def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
@@ -51,7 +52,8 @@ class ReaderStub:
 
 class ReaderAsyncStub:
     """Every call is safe to repeat. After UNAVAILABLE, DEADLINE_EXCEEDED or RESOURCE_EXHAUSTED, wait briefly and repeat it
-    at another server. An error ends a stream.
+    at another server. The exception is gRPC's own RESOURCE_EXHAUSTED with "larger than max" in its message, which means
+    that the request is too large. An error ends a stream.
     """
 
     GetRows: grpc.aio.UnaryUnaryMultiCallable[
@@ -80,7 +82,8 @@ class ReaderAsyncStub:
 
 class ReaderServicer(metaclass=abc.ABCMeta):
     """Every call is safe to repeat. After UNAVAILABLE, DEADLINE_EXCEEDED or RESOURCE_EXHAUSTED, wait briefly and repeat it
-    at another server. An error ends a stream.
+    at another server. The exception is gRPC's own RESOURCE_EXHAUSTED with "larger than max" in its message, which means
+    that the request is too large. An error ends a stream.
     """
 
     @abc.abstractmethod

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from functools import cache, lru_cache
 from typing import Any, TypeVar
 
-from paramserver.common.errors import Reason, Refusal, invalid, refuse_problems
+from paramserver.common.errors import Reason, invalid, refuse_problems
 from paramserver.model import history
 from paramserver.model.spec import BLOCK_BYTES_DEFAULT, DType, Mode, ModelSpec, NonFinite, Reduction, TensorSpec
 from paramserver.numerics.optimizers import KINDS, OPTIMIZERS, OptimizerSpec
@@ -47,19 +47,13 @@ class RankView:
 
 
 def check_spec_size(message: pb.ModelSpec) -> None:
-    """Raise `Refusal` (RESOURCE_EXHAUSTED) if the spec exceeds SPEC_BYTES_MAX."""
+    """Raise `Refusal` (TOO_LARGE) if the spec exceeds SPEC_BYTES_MAX."""
     size = message.ByteSize()
     if size > SPEC_BYTES_MAX:
         expected = f"at most {SPEC_BYTES_MAX} bytes of names and shapes"
         received = f"{size} bytes in {len(message.tensors)} tensors"
-        raise Refusal(
-            Reason.TOO_LARGE,
-            f"spec: expected {expected}, received {received}",
-            field="spec",
-            expected=expected,
-            received=received,
-            hint="give the tensors shorter names, or merge small tensors",
-        )
+        hint = "give the tensors shorter names, or merge small tensors"
+        raise invalid("spec", expected, received, reason=Reason.TOO_LARGE, hint=hint)
 
 
 def enum_value(kind: Callable[[int], E], field: str, value: int) -> E:

@@ -33,7 +33,7 @@ def rejection_of(decode: Callable[[bytes], Any], data: bytes) -> Refusal | None:
 def test_random_bytes_decode_or_are_rejected_cleanly(decode: Callable[[bytes], Any], data: bytes) -> None:
     rejection = rejection_of(decode, data)
     if rejection is not None:
-        assert rejection.code in ("INVALID_ARGUMENT", "RESOURCE_EXHAUSTED")
+        assert rejection.code == "INVALID_ARGUMENT"
         assert rejection.field
 
 
@@ -68,7 +68,7 @@ def test_payload_length_beyond_end_of_frame_is_rejected() -> None:
 def test_payload_over_size_limit_is_rejected() -> None:
     with pytest.raises(Refusal) as caught:
         decode_push(encode_push(PushFrame(payload=bytes(PAYLOAD_BYTES_MAX + 1))))
-    assert (caught.value.reason, caught.value.code) == (Reason.TOO_LARGE, "RESOURCE_EXHAUSTED")
+    assert (caught.value.reason, caught.value.code) == (Reason.TOO_LARGE, "INVALID_ARGUMENT")
     assert str(PAYLOAD_BYTES_MAX) in caught.value.message
 
 
@@ -93,7 +93,7 @@ def test_payload_that_decodes_beyond_size_limit_is_rejected(codec: Any) -> None:
             tracemalloc.stop()
         assert (caught.value.reason, caught.value.code, caught.value.field) == (
             Reason.TOO_LARGE,
-            "RESOURCE_EXHAUSTED",
+            "INVALID_ARGUMENT",
             "payload",
         )
         assert str(PAYLOAD_BYTES_MAX // 2) in caught.value.message

@@ -117,7 +117,7 @@ def test_oversized_unary_request_is_rejected(cluster: Cluster, anna: Client) -> 
     many.tensors.extend([pb.TensorSpec(name="t")] * 600_000)
     error = expect_rpc_error(lambda: anna.create(many))
     assert many.ByteSize() > UNARY_BYTES_MAX
-    assert (error.code(), detail(error).field) == (Code.RESOURCE_EXHAUSTED, "request")
+    assert (error.code(), detail(error).field) == (Code.INVALID_ARGUMENT, "request")
     assert detail(error).expected == f"at most {UNARY_BYTES_MAX} bytes"
 
 

@@ -153,13 +153,14 @@ def test_oversized_message_is_rejected_even_when_compressed(
     call = channel.unary_unary("/paramserver.v1.Catalogue/CreateModel")
     error = expect_rpc_error(lambda: call(bytes(32 << 20), timeout=30, compression=compression))
     assert error.code() is Code.RESOURCE_EXHAUSTED
+    assert "larger than max" in error.details()  # The protocol tells clients not to repeat such a request.
 
 
 def test_payload_above_maximum_block_size_is_rejected(anna: Client, model: pb.ModelDescription) -> None:
     stream = open_push_stream(anna, model)
     stream.push(0, 0, np.zeros((3 << 20) // 4, np.float32))
     error = expect_rpc_error(stream.receive)
-    assert error.code() is Code.RESOURCE_EXHAUSTED
+    assert error.code() is Code.INVALID_ARGUMENT
     assert detail(error).field == "payload"
 
 

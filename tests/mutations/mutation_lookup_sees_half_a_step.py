@@ -1,12 +1,8 @@
 """A part returns its newest rows whatever version is asked for, so a lookup mixes parts before and after a step."""
 
-from collections.abc import Sequence
-
 import pytest
 
-from paramserver.numerics.tables.keys import Hashes
-from paramserver.numerics.types import Flat
-from paramserver.server.shard.machine.tables.shard import TableShard
+from paramserver.server.shard.machine.tables.store.row_store import RowStore
 
 NAME = "lookup_sees_half_a_step"
 HAZARD = "37: a lookup has some rows before a step and some after it (T3)"
@@ -16,9 +12,5 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    lookup = TableShard.lookup
-
-    def newest(self: TableShard, hashes: Sequence[Hashes], _version: int) -> Flat | None:
-        return lookup(self, hashes, self.stores[0].step)
-
-    monkeypatch.setattr(TableShard, "lookup", newest)
+    lookup_own = RowStore.lookup_own
+    monkeypatch.setattr(RowStore, "lookup_own", lambda self, hashes, _step, out: lookup_own(self, hashes, None, out))

@@ -169,6 +169,14 @@ def test_a_read_of_a_synchronous_model_has_one_version(cluster, client, node, mo
 
 
 @needs_node
+def test_node_does_not_repeat_a_request_that_grpc_rejects_for_its_size(node):
+    """A repeated request would report the error of each server."""
+    with pytest.raises(NodeError, match="RESOURCE_EXHAUSTED") as raised:
+        node("getRows", "any", "ids", [1] * 600_000)
+    assert str(raised.value).count("larger than max") == 1
+
+
+@needs_node
 def test_a_repeated_or_interrupted_push_counts_once(client, node):
     """The responses to step 0 are lost. Step 1 reaches one group, and the rank's next worker completes it."""
     model = counter(client, "repeated", paramserver.ssp(5), 0)

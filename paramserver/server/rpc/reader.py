@@ -189,9 +189,9 @@ class ReaderService:
         return age_ms
 
     async def _tensors(self, request: GetTensorsRequest, stream: _Stream, attempts: Attempts) -> int:
-        plan = partial(TensorsRead, request=request, streamed=stream.streamed)
+        read_of = partial(TensorsRead, request=request, streamed=stream.streamed)
         async with contextlib.AsyncExitStack() as held:
-            read, version, age_ms = await self._fetch(request, stream, plan, held, attempts)
+            read, version, age_ms = await self._fetch(request, stream, read_of, held, attempts)
             response = partial(read.response, version=version, age_ms=age_ms, confirmed=attempts.confirmed)
             entries: list[bytes] = []
             size_bytes = 0
@@ -221,7 +221,7 @@ class ReaderService:
         self,
         request: Request,
         stream: _Stream,
-        plan: Callable[[NamedModel], Read],
+        read_of: Callable[[NamedModel], Read],
         held: contextlib.AsyncExitStack,
         attempts: Attempts,
     ) -> tuple[Read, int, int]:
@@ -229,7 +229,7 @@ class ReaderService:
         refuse_problems(name_problems("model", request.model))
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout_at(attempts.deadline_s):
-                while (fetched := await self._attempt(request, stream, plan, held, attempts)) is None:
+                while (fetched := await self._attempt(request, stream, read_of, held, attempts)) is None:
                     await held.aclose()
                     await attempts.pause()
                 return fetched
@@ -239,7 +239,7 @@ class ReaderService:
         self,
         request: Request,
         stream: _Stream,
-        plan: Callable[[NamedModel], Read],
+        read_of: Callable[[NamedModel], Read],
         held: contextlib.AsyncExitStack,
         attempts: Attempts,
     ) -> tuple[Read, int, int] | None:
@@ -253,7 +253,7 @@ class ReaderService:
         if progress.model != model.model:  # The stream has already read this model's successor.
             attempts.forget_name()
             return None
-        read = plan(model)
+        read = read_of(model)
         await held.enter_async_context(self._room.room(read.size_bytes))
         wanted = Wanted(
             model=model,

@@ -11,6 +11,7 @@ import pytest
 import paramserver
 from paramserver.errors import DeadlineExceeded
 from paramserver.lab.simulation.unattended.programs import sleep
+from paramserver.server.observe.reads import read_labels
 from paramserver.server.reads.by_name.routing import Router
 from paramserver.server.reads.local_rows import LocalRows
 from paramserver.server.reads.pull import PullService
@@ -118,6 +119,26 @@ def test_an_older_copy_of_a_data_directory_confirms_no_lookup(cluster):
         for handle in handles:
             with pytest.raises(DeadlineExceeded):
                 values(handle, timeout=3)
+
+
+@on("one group")
+def test_a_lookup_that_the_client_cannot_confirm_has_no_staleness_in_the_metrics(cluster):
+    """The last server of three returns rows to quorum reads, and the clients discard them."""
+    trained(cluster)
+    handles = [cluster.connect().model("m") for _ in range(6)]
+    for handle in handles:
+        assert values(handle) == {1}
+    last, *others = cluster.machines
+    counts = last.server.parts.load.reads.totals[read_labels("m", "lookup", linearizable=True)]
+    before = counts.copy()
+    for machine in others:
+        machine.cut_power("a fault")
+    for handle in handles:
+        with pytest.raises(DeadlineExceeded):
+            values(handle, timeout=2)
+    added = counts.since(before)
+    assert any(added.durations)
+    assert not any(added.ages)
 
 
 @on("one group")

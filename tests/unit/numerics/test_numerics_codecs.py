@@ -353,7 +353,7 @@ def test_oversized_payload_is_rejected_before_decoding(codec: Codec) -> None:
     check_bound(codec, bytes_max)
     with pytest.raises(Refusal) as caught:
         check_bound(codec, bytes_max + 1)
-    assert (caught.value.reason, caught.value.code) == (Reason.TOO_LARGE, "RESOURCE_EXHAUSTED")
+    assert (caught.value.reason, caught.value.code) == (Reason.TOO_LARGE, "INVALID_ARGUMENT")
     assert codec.name in caught.value.message
 
 

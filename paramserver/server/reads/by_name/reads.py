@@ -34,10 +34,7 @@ _VALUES = b"\x1a"
 
 
 def too_large(field: str, expected: str, received: str, hint: str) -> Refusal:
-    """Callers branch on the status code, and would repeat a request after the usual RESOURCE_EXHAUSTED."""
-    refusal = invalid(field, expected, received, reason=Reason.TOO_LARGE, hint=hint)
-    refusal.code = "INVALID_ARGUMENT"
-    return refusal
+    return invalid(field, expected, received, reason=Reason.TOO_LARGE, hint=hint)
 
 
 class RowsRead:
