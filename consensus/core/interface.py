@@ -7,8 +7,8 @@ The contract (docs/internals/architecture.md):
 
 * The host supplies inputs by calling `step`, `tick`, `propose`, `propose_membership`, `read`, `transfer`, `connection`,
   `storage`, `distrust` and `wake`.
-* After any input, the host calls `ready()` until it returns None. Each `Ready` lists what to persist, send and apply,
-  and which reads may be served.
+* After any input, the host calls `ready()`, and repeats that while `Ready.more` is set. Each `Ready` lists what to
+  persist, send and apply, and which reads may be served.
 * A `Ready` with data to persist has a `persist_number` above 0. The host calls `persisted(number)` once that batch is
   durable. Batches must become durable in order. The hard state (term and vote) and the entries must share a single
   stream of writes (bug: hard_state_not_durable).
@@ -418,6 +418,7 @@ class Ready:
     * `clear_forgetful` means that this batch also clears the forgetful flag, which marks a replica that may have lost
       acknowledged entries (W7 forgetful-replicas).
     * `reads` holds the results of reads. Each token appears once.
+    * `more` means that a size limit has left entries for another batch.
 
     `entries` always have their payloads. Payloads in `messages` and `committed` may be only on disk
     (`Entry.stored_bytes`), and the host must then read them back. If such an entry is no longer on disk, it has been
@@ -434,6 +435,7 @@ class Ready:
     send_snapshot: tuple[ReplicaId, ...] = ()
     clear_forgetful: bool = False
     reads: tuple[ReadResult, ...] = ()
+    more: bool = False
 
 
 class Randomness(Protocol):
@@ -565,7 +567,8 @@ class Core(Protocol):
 
     def persisted(self, number: int) -> None: ...
 
-    def applied(self, index: int) -> None: ...
+    def applied(self, index: int) -> bool:
+        """Report the last applied index. Return False if that cannot have changed `ready` or `observable_state`."""
 
     def unload_flushed(self) -> None:
         """Drop a follower's durable payloads from memory, even unapplied ones. The host reads them back."""

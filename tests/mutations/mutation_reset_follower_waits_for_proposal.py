@@ -16,14 +16,14 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     real_answer, real_restarted = Replication.handle_heartbeat_response, Replication.restarted
 
     def on_response(self: Replication, message: HeartbeatResponse) -> None:
-        due = self._due
+        due = self.due
         real_answer(self, message)
-        self._due = due
+        self.due = due
 
     def restarted(self: Replication, replica: int) -> None:
-        due = self._due
+        due = self.due
         real_restarted(self, replica)
-        self._due = due
+        self.due = due
 
     monkeypatch.setattr(Replication, "handle_heartbeat_response", on_response)
     monkeypatch.setattr(Replication, "restarted", restarted)

@@ -90,15 +90,15 @@ def _finishes(state: ReplicaState, message: Message) -> bool:
 def _plausible(message: AnyMessage) -> bool:
     """Return whether all indexes and terms are in range, so that they cannot overflow on the wire or on disk."""
     match message:
-        case VoteRequest() | Promise():
-            return 0 <= message.last_index < INDEX_MAX and 0 <= message.last_term <= message.term
         case AppendResponse():
             indexes = (message.match_index, message.conflict_index, message.last_index)
-            return all(0 <= index < INDEX_MAX for index in indexes) and 0 <= message.conflict_term <= message.term
+            return min(indexes) >= 0 and max(indexes) < INDEX_MAX and 0 <= message.conflict_term <= message.term
         case Heartbeat():
             return 0 <= message.commit < INDEX_MAX
         case HeartbeatResponse():
             return 0 <= message.match_index < INDEX_MAX
+        case VoteRequest() | Promise():
+            return 0 <= message.last_index < INDEX_MAX and 0 <= message.last_term <= message.term
         case CampaignNow():
             return 0 < message.last_index < INDEX_MAX
         case ReadRequest():
@@ -130,8 +130,9 @@ def _append_refusal(request: AppendRequest) -> str:
     # Terms never decrease along a log, so the last entry has the highest term.
     if entries[-1].term > request.term:
         return "bad_entries"
-    if any(entry.kind is EntryKind.CONFIGURATION and not _is_configuration(entry) for entry in entries):
-        return "bad_configuration"
+    for entry in entries:
+        if entry.kind is EntryKind.CONFIGURATION and not _is_configuration(entry):
+            return "bad_configuration"
     return ""
 
 

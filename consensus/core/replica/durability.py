@@ -45,7 +45,7 @@ class Durability:
 
     def synced(self) -> bool:
         """Return whether the current term and vote are durable."""
-        return self._issued_number <= self.durable and not self.hard_state_due()
+        return self._issued_number <= self.durable and self._issued == (self._state.term, self._state.vote)
 
     def send(self, message: AnyMessage) -> None:
         """Send a message immediately. The message must not depend on an unwritten term or vote."""
@@ -73,11 +73,11 @@ class Durability:
         indexes, and recovery would treat them as committed.
         """
         state = self._state
-        if not self.hard_state_due() and commit_hint == self._commit_issued:
-            return None
         if self.hard_state_due():
             self._issued = (state.term, state.vote)
             self._issued_number = number
+        elif commit_hint == self._commit_issued:
+            return None
         self._commit_issued = commit_hint
         return HardState(state.term, state.vote, commit_hint)
 

@@ -46,6 +46,7 @@ class Election(ABC):
         "_random",
         "_refused",
         "_silence_ms",
+        "_spread_ms",
         "_state",
         "_timeouts",
         "_transferred",
@@ -116,11 +117,16 @@ class Election(ABC):
     # --- timers -----------------------------------------------------------------------------------------------------
 
     def _restart_timer(self) -> None:
-        config = self._state.config
-        spread = self._random.randrange(0, config.election_spread_ms)
+        """Start a timeout with a new random length."""
+        self._spread_ms = self._random.randrange(0, self._state.config.election_spread_ms)
+        self._rewind_timer()
+
+    def _rewind_timer(self) -> None:
+        """Start the timeout again. Its random part changes only when leadership is in question."""
+        config, position = self._state.config, self._state.membership.position
         self._elapsed_ms = 0
-        self._deadline_ms = config.election_timeout_ms + spread + self._state.membership.place() * config.place_delay_ms
-        if not self._state.term and self._state.membership.place():
+        self._deadline_ms = config.election_timeout_ms + self._spread_ms + position * config.place_delay_ms
+        if not self._state.term and position:
             self._deadline_ms += config.first_election_delay_ms
         if self._state.role is Role.CANDIDATE:
             # A voter's busy disk can take longer than an election timeout to store each vote (C10 busy-is-not-failed).
@@ -164,7 +170,7 @@ class Election(ABC):
             self.become_follower(self._state.term, leader)
         self._silence_ms = self._timeouts = 0
         self.cause = "the previous leader was silent for an election timeout"
-        self._restart_timer()
+        self._rewind_timer()
         if lately or self._lost != leader or leader not in self._closed:
             self._lost = 0
         else:
@@ -300,7 +306,7 @@ class Election(ABC):
     def vote_durable(self) -> None:
         """Count this candidate's own vote if the last write made it durable."""
         state = self._state
-        if state.role is Role.CANDIDATE and state.me not in self._votes_received and self._durability.synced():
+        if state.me not in self._votes_received and self._durability.synced():
             self._votes_received.add(state.me)
             self._decide()
 

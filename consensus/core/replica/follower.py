@@ -29,7 +29,7 @@ from paramserver.consensus.core.replica.state import ReplicaState
 
 
 class Follower:
-    __slots__ = ("_acknowledged", "_commit", "_durability", "_owed", "_state", "_term", "verified")
+    __slots__ = ("_acknowledged", "_commit", "_durability", "_state", "_term", "owed", "verified")
 
     def __init__(self, state: ReplicaState, durability: Durability, commit: Commit) -> None:
         self._state = state
@@ -41,7 +41,8 @@ class Follower:
         self._term = self._state.term
         self.verified = 0
         """The index up to which this log is known to match the log of the leader of `_term`."""
-        self._owed = False
+        self.owed = False
+        """Whether the leader is waiting for a response."""
         self._acknowledged = 0
 
     def role_changed(self) -> None:
@@ -76,7 +77,7 @@ class Follower:
         # commit index, even if the request ends before that index.
         self.verified = max(self.verified, end, min(self._commit.index, log.last_index))
         self._commit.advance_to(min(request.commit, self.verified))
-        self._owed = True
+        self.owed = True
 
     def _full(self, request: AppendRequest) -> bool:
         """Return whether to drop the request because the disk is too far behind (bug: follower_memory_unbounded).
@@ -132,7 +133,7 @@ class Follower:
         """Handle a complete snapshot that the host received from the leader."""
         if self.take_snapshot(offer.meta):
             self.verified = max(self.verified, offer.meta.index)
-            self._owed = True
+            self.owed = True
 
     def take_snapshot(self, meta: SnapshotMeta) -> bool:
         """Make the log cover a received snapshot. Return False if the snapshot is invalid."""
@@ -150,21 +151,16 @@ class Follower:
                 self._commit.restore(meta)
         return True
 
-    def owe_answer(self) -> None:
-        """Schedule a response, so that the leader learns of a change in this replica's state."""
-        self._owed = True
-
     # --- responses --------------------------------------------------------------------------------------------------
 
     def send_due(self) -> None:
-        """Send the pending response, unless it would acknowledge nothing new yet."""
-        if not self._owed or self._state.leader == 0 or not self._durability.synced():
-            return
+        """Send the response that is `owed`, unless it would acknowledge nothing new yet."""
         match = self.durable_match()
-        if match >= self.verified:
-            self._owed = False
-        elif match <= self._acknowledged:
+        if match < self.verified and match <= self._acknowledged:
             return
+        if self._state.leader == 0 or not self._durability.synced():
+            return
+        self.owed = match < self.verified
         self._acknowledged = match
         self._answer_append(rejected=False)
 

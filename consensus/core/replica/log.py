@@ -18,7 +18,6 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Sequence
-from itertools import accumulate
 from operator import attrgetter
 
 from paramserver.consensus.core.configuration import encode_configuration
@@ -37,7 +36,7 @@ def payload_bytes(payload: Payload) -> int:
 
 def size_of(entry: Entry) -> int:
     """Return the payload size of an entry in bytes, even if the payload is only on disk."""
-    return entry.stored_bytes or payload_bytes(entry.payload)
+    return entry.stored_bytes or memoryview(entry.payload).nbytes
 
 
 def follow_on(entries: Sequence[Entry], *, previous_index: int, previous_term: int) -> bool:
@@ -51,16 +50,6 @@ def follow_on(entries: Sequence[Entry], *, previous_index: int, previous_term: i
     return True
 
 
-class _Batch:
-    """A write in progress. When batch `number` completes, the log is durable up to `last_index`."""
-
-    __slots__ = ("last_index", "number")
-
-    def __init__(self, number: int, last_index: int) -> None:
-        self.number = number
-        self.last_index = last_index
-
-
 class Log:
     __slots__ = (
         "_ends",
@@ -72,6 +61,7 @@ class Log:
         "base_term",
         "flushed",
         "issued",
+        "last_index",
         "snapshot",
         "unloaded",
     )
@@ -99,28 +89,25 @@ class Log:
         """Running totals of payload bytes, from an arbitrary origin. `_ends[i]` is the total before `_entries[i]`, and
         the last item is the total after the last entry.
         """
-        self._extend(kept)
-        if snapshot is not None and self.term(snapshot.index) != snapshot.term:
-            raise InvariantViolated(f"recovered log disagrees with its snapshot at index {snapshot.index}")
+        self.last_index = self.base_index
         self._membership = membership
         if snapshot is not None:
             membership.restored(snapshot.index, snapshot.configuration)
-        self._follow_configurations(kept, above=self.snapshot_index)
+        self._extend(kept)
+        if snapshot is not None and self.term(snapshot.index) != snapshot.term:
+            raise InvariantViolated(f"recovered log disagrees with its snapshot at index {snapshot.index}")
         self._install: SnapshotMeta | None = None
         self.issued = self.flushed = self.last_index
         self.unloaded = max((entry.index for entry in kept if entry.stored_bytes), default=self.base_index)
         """The payloads of commands up to this index are not in memory."""
-        self._writing: deque[_Batch] = deque()
+        self._writing: deque[tuple[int, int]] = deque()
+        """The number of each write in progress, and the index up to which the log is durable once it completes."""
 
     # --- reading ----------------------------------------------------------------------------------------------------
 
     @property
     def first_index(self) -> int:
         return self.base_index + 1
-
-    @property
-    def last_index(self) -> int:
-        return self.base_index + len(self._entries)
 
     @property
     def last_term(self) -> int:
@@ -164,6 +151,10 @@ class Log:
         """Return the total payload size of the entries above `index`."""
         return self._ends[-1] - self._ends[min(max(0, index - self.base_index), len(self._entries))]
 
+    def bytes_between(self, previous: int, last: int) -> int:
+        """Return the total payload size of the entries above `previous` and up to `last`, which the log must hold."""
+        return self._ends[last - self.base_index] - self._ends[previous - self.base_index]
+
     def before_newest(self, bytes_max: int) -> int:
         """Return the lowest index above which the log holds at most `bytes_max` payload bytes."""
         return self.base_index + bisect_left(self._ends, self._ends[-1] - bytes_max)
@@ -190,10 +181,7 @@ class Log:
             raise InvariantViolated(
                 f"entry ({entry.term}, {entry.index}) can't follow ({self.last_term}, {self.last_index})"
             )
-        self._entries.append(entry)
-        self._ends.append(self._ends[-1] + size_of(entry))
-        if entry.kind is EntryKind.CONFIGURATION:
-            self._membership.appended(entry)
+        self._extend((entry,))
 
     def merge(self, entries: Sequence[Entry], *, commit_index: int) -> None:
         """Append the leader's entries, truncating the log only at a conflict (Raft section 5.3).
@@ -211,22 +199,20 @@ class Log:
         if entries[new].index <= self.last_index:
             self._truncate(entries[new].index, commit_index=commit_index)
         self._extend(entries[new:])
-        self._follow_configurations(entries[new:])
 
     def _extend(self, entries: Sequence[Entry]) -> None:
-        self._entries.extend(entries)
-        self._ends.extend(accumulate(map(size_of, entries), initial=self._ends.pop()))
-
-    def _follow_configurations(self, entries: Sequence[Entry], *, above: int = 0) -> None:
-        """Activate each configuration as soon as it is appended (bug: configuration_effective_at_apply)."""
+        """Add the entries, and activate each configuration at once (bug: configuration_effective_at_apply)."""
         for entry in entries:
-            if entry.kind is EntryKind.CONFIGURATION and entry.index > above:
+            self._entries.append(entry)
+            self._ends.append(self._ends[-1] + size_of(entry))
+            self.last_index = entry.index
+            if entry.kind is EntryKind.CONFIGURATION and entry.index > self.snapshot_index:
                 self._membership.appended(entry)
 
     def _first_new(self, entries: Sequence[Entry]) -> int:
         """Return the position in `entries` of the first entry that this log lacks (bug: truncate_on_append)."""
         for position, entry in enumerate(entries):
-            if self.term(entry.index) != entry.term:
+            if entry.index > self.last_index or self.term(entry.index) != entry.term:
                 return position
         return len(entries)
 
@@ -236,6 +222,7 @@ class Log:
             raise InvariantViolated(f"the leader's log disagrees at {index}, which is committed (up to {commit_index})")
         del self._entries[index - self.base_index - 1 :]
         del self._ends[index - self.base_index :]
+        self.last_index = index - 1
         self.issued = min(self.issued, index - 1)
         self.flushed = min(self.flushed, index - 1)
         self.unloaded = min(self.unloaded, index - 1)
@@ -249,8 +236,7 @@ class Log:
         `flushed` rises only to 8, because the new entry 9 is not on disk yet. The limit of 8 remains even if a later
         leader sends the original entries 9 and 10 again.
         """
-        for batch in self._writing:
-            batch.last_index = min(batch.last_index, last_index)
+        self._writing = deque((number, min(index, last_index)) for number, index in self._writing)
 
     def restore(self, meta: SnapshotMeta, *, commit_index: int) -> None:
         """Replace the entire log with a snapshot. The snapshot counts as durable once its write batch completes."""
@@ -260,7 +246,7 @@ class Log:
         self._entries, self._ends = [], [0]
         self.base_index, self.base_term = meta.index, meta.term
         self.snapshot = self._install = meta
-        self.issued = self.unloaded = meta.index
+        self.last_index = self.issued = self.unloaded = meta.index
         self._membership.restored(meta.index, meta.configuration)
 
     def compact(self, meta: SnapshotMeta, *, keep_from: int) -> None:
@@ -314,10 +300,10 @@ class Log:
             entries = self.slice(self.issued + 1, bytes_max=bytes_max)
             self.issued = entries[-1].index
         if install is not None or entries:
-            self._writing.append(_Batch(number, self.issued))
+            self._writing.append((number, self.issued))
         return install, entries
 
     def durable(self, number: int) -> None:
         """Record that all batches up to `number` are durable."""
-        while self._writing and self._writing[0].number <= number:
-            self.flushed = max(self.flushed, self._writing.popleft().last_index)
+        while self._writing and self._writing[0][0] <= number:
+            self.flushed = max(self.flushed, self._writing.popleft()[1])

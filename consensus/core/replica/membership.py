@@ -37,7 +37,7 @@ class MemberStatus(IntEnum):
 class Membership:
     """The configurations of the log of the replica `me`."""
 
-    __slots__ = ("_history", "configuration", "index", "me", "members", "partners", "peers", "voters")
+    __slots__ = ("_history", "configuration", "index", "me", "members", "partners", "peers", "position", "voters")
 
     def __init__(self, me: ReplicaId, configuration: Configuration) -> None:
         """Start from the replica's initial configuration. Raises `ValueError` if it is invalid."""
@@ -59,6 +59,7 @@ class Membership:
         self.peers = tuple(member for member in (*self.voters, *configuration.learners) if member != self.me)
         self.partners = partners_of(configuration, self.me)
         """The voters that each form a quorum with this replica, as a quorum read reports them."""
+        self.position = self.place()
 
     # --- changes to the log -----------------------------------------------------------------------------------------
 

@@ -162,7 +162,7 @@ class Progress:
     def sent(self, last_index: int, payload_bytes: int) -> None:
         """Record that entries up to `last_index` were sent in the REPLICATE state."""
         if not self.window:
-            self.quiet_ms = 0
+            self.quiet_ms = self.untold_ms = 0
         self.window.append((last_index, payload_bytes))
         self.window_bytes += payload_bytes
         self.next_index = last_index + 1

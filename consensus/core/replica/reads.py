@@ -82,6 +82,7 @@ class Reads:
         "_state",
         "_transfer",
         "_waiting",
+        "count",
         "results",
     )
 
@@ -105,21 +106,20 @@ class Reads:
         """At the leader: reads that the next round will confirm."""
         self._rounds: deque[_Round] = deque()
         """At the leader: the unconfirmed rounds and their reads, oldest first."""
-        self._forwarded: dict[int, tuple[int, int]] = {}
-        """At other replicas: maps each request number to (the host's token, the time of the request), oldest first."""
+        self._forwarded: dict[int, _Read] = {}
+        """At other replicas: the read of each request number, oldest first."""
         self.results: list[ReadResult] = []
         """The results that the host has not collected yet."""
-
-    def __len__(self) -> int:
-        asked = sum(len(one.reads) for one in self._rounds) if self._rounds else 0
-        return len(self._waiting) + asked + len(self._forwarded)
+        self.count = 0
+        """The number of reads that have no result yet."""
 
     # --- new reads --------------------------------------------------------------------------------------------------
 
     def begin(self, token: int) -> None:
         """Start a read for this replica's host."""
         state = self._state
-        if len(self) >= state.config.reads_max or state.forgetful:
+        self.count += 1
+        if self.count > state.config.reads_max or state.forgetful:
             self._refuse(_Read(0, token, self._now_ms))
         elif state.role is Role.LEADER:
             self._take(_Read(0, token, self._now_ms))
@@ -131,7 +131,8 @@ class Reads:
     def handle_read_request(self, request: ReadRequest) -> None:
         """Handle a read that another replica forwarded."""
         read = _Read(request.sender, request.token, self._now_ms)
-        if self._state.role is not Role.LEADER or len(self) >= self._state.config.reads_max:
+        self.count += 1
+        if self._state.role is not Role.LEADER or self.count > self._state.config.reads_max:
             self._refuse(read)
         else:
             self._replication.note_reader(request.sender)
@@ -199,7 +200,7 @@ class Reads:
         # Request numbers are never reused, even after a restart. Otherwise a late response could complete a newer read
         # (bug: read_confirmed_by_its_own_number).
         number = (state.incarnation & _INCARNATION_MASK) << _COUNTER_BITS | self._counter
-        self._forwarded[number] = (token, self._now_ms)
+        self._forwarded[number] = _Read(0, token, self._now_ms)
         self._durability.send_durable(
             ReadRequest(sender=state.me, to=state.leader, term=state.term, incarnation=state.incarnation, token=number)
         )
@@ -209,9 +210,9 @@ class Reads:
         if found is None:
             self._state.drop("stale_read_answer")
         elif answer.refused:
-            self.results.append(ReadResult(found[0], refused=True))
+            self._refuse(found)
         else:
-            self.results.append(ReadResult(found[0], answer.index, answer.age_ms))
+            self._answer(found, answer.index, answer.age_ms)
 
     def connection_closed(self, replica: ReplicaId) -> None:
         """Reject the forwarded reads if the connection to the leader closed, because their messages are lost."""
@@ -230,11 +231,10 @@ class Reads:
             for read in self._rounds.popleft().reads:
                 self._refuse(read)
         while self._forwarded:
-            number, (token, asked_ms) = next(iter(self._forwarded.items()))
-            if asked_ms > before:
+            number, read = next(iter(self._forwarded.items()))
+            if read.asked_ms > before:
                 break
-            del self._forwarded[number]
-            self.results.append(ReadResult(token, refused=True))
+            self._refuse(self._forwarded.pop(number))
 
     def stop(self) -> None:
         """Reject all waiting reads. They cannot be confirmed after a leader change or during a leadership transfer."""
@@ -249,16 +249,18 @@ class Reads:
 
     def _refuse_forwarded(self) -> None:
         forwarded, self._forwarded = self._forwarded, {}
-        for token, _ in forwarded.values():
-            self.results.append(ReadResult(token, refused=True))
+        for read in forwarded.values():
+            self._refuse(read)
 
     def _refuse(self, read: _Read) -> None:
+        self.count -= 1
         if read.origin:
             self._respond(read, refused=True)
         else:
             self.results.append(ReadResult(read.token, refused=True))
 
     def _answer(self, read: _Read, index: int, age_ms: int) -> None:
+        self.count -= 1
         if read.origin:
             self._respond(read, index=index, age_ms=age_ms)
         else:

@@ -57,9 +57,8 @@ class Rejoin:
             self._term, self._last_index = state.term, answer.last_index
 
     def due(self) -> bool:
-        """Return whether the next write batch can clear the forgetful flag."""
-        state = self._state
-        if not state.forgetful or self._clearing or not self._term or self._term != state.term:
+        """Return whether the next write batch of a forgetful replica can clear its flag."""
+        if self._clearing or not self._term or self._term != self._state.term:
             return False
         return self._durability.synced() and self._follower.durable_match() >= self._last_index
 
@@ -68,11 +67,11 @@ class Rejoin:
         self._clearing = number
 
     def persisted(self, number: int) -> None:
-        state = self._state
-        if state.forgetful and self._clearing and self._clearing <= number:
-            state.forgetful = False
+        """Record that a write batch of a forgetful replica is durable."""
+        if self._clearing and self._clearing <= number:
+            self._state.forgetful = False
             # Respond immediately, so that the leader starts counting this replica towards quorums again.
-            self._follower.owe_answer()
+            self._follower.owed = True
 
     # --- at the leader ----------------------------------------------------------------------------------------------
 

@@ -53,13 +53,13 @@ a failover by the time to apply the entries, so the leader never waits with more
 class Replication:
     __slots__ = (
         "_commit",
-        "_due",
         "_durability",
         "_heartbeat_elapsed_ms",
         "_on_commit",
         "_on_round",
         "_quorum_elapsed_ms",
         "_state",
+        "due",
         "noop_index",
         "progress",
         "quiesce",
@@ -96,7 +96,7 @@ class Replication:
         self.noop_index = after
         state.log.append(Entry(state.term, after, EntryKind.NOOP, b"", 0))
         self.heartbeat()
-        self._due = True
+        self.due = True
 
     def stop(self) -> None:
         self.progress = {}
@@ -106,7 +106,8 @@ class Replication:
         """The latest heartbeat round of this term."""
         self._heartbeat_elapsed_ms = 0
         self._quorum_elapsed_ms = 0
-        self._due = False
+        self.due = False
+        """Whether `send_due` may have something to send."""
 
     def lost_quorum(self, elapsed_ms: int) -> bool:
         """Return whether a majority failed to respond within an election timeout (dissertation section 6.2).
@@ -145,9 +146,11 @@ class Replication:
 
     def held_by_all(self) -> int:
         """Return the index up to which every reachable peer durably holds the log."""
-        timeout_ms = self._state.config.election_timeout_ms
-        matches = [progress.match_index for progress in self.progress.values() if progress.silence_ms < timeout_ms]
-        return min(matches, default=self._state.log.last_index)
+        held = self._state.log.last_index
+        for progress in self.progress.values():
+            if progress.silence_ms < self._state.config.election_timeout_ms:
+                held = min(held, progress.match_index)
+        return held
 
     # --- proposals --------------------------------------------------------------------------------------------------
 
@@ -167,7 +170,7 @@ class Replication:
         state = self._state
         entry = Entry(state.term, state.log.last_index + 1, kind, payload, crc)
         state.log.append(entry)
-        self._due = True
+        self.due = True
         return entry.term, entry.index
 
     # --- membership changes -----------------------------------------------------------------------------------------
@@ -181,7 +184,7 @@ class Replication:
         for peer in self._state.membership.peers:
             if peer not in self.progress:
                 self.progress[peer] = Progress(peer, next_index=after)
-        self._due = True
+        self.due = True
 
     def drop_removed(self) -> list[ReplicaId]:
         """Stop replicating to replicas that are no longer members, and return them."""
@@ -219,7 +222,7 @@ class Replication:
 
     def _announce(self, progress: Progress, elapsed_ms: int) -> None:
         """Send the commit index if no other message has carried it for `announce_ms`."""
-        if progress.state is not ProgressState.REPLICATE or not self._untold(progress):
+        if not self._untold(progress):
             progress.untold_ms = 0
             return
         progress.untold_ms += elapsed_ms
@@ -230,10 +233,10 @@ class Replication:
 
     def announcing(self) -> bool:
         """Return whether a commit must be announced before the next heartbeat is due."""
-        return any(
-            one.state is ProgressState.REPLICATE and self._untold(one) and not self._waits_for_entries(one)
-            for one in self.progress.values()
-        )
+        for progress in self.progress.values():
+            if self._untold(progress) and not self._waits_for_entries(progress):
+                return True
+        return False
 
     def note_reader(self, peer: ReplicaId) -> None:
         """Announce the next commits to the peer promptly, because it has a reader."""
@@ -248,7 +251,8 @@ class Replication:
 
         While a request is in flight, the leader waits for the response before it announces the commit index.
         """
-        return not progress.window and progress.commit_sent < self._commit.index
+        idle = progress.state is ProgressState.REPLICATE and not progress.window
+        return idle and progress.commit_sent < self._commit.index
 
     def heartbeat(self, *, to_all: bool = True) -> None:
         """Send a new round of heartbeats. Without `to_all`, skip the peers that do not need one."""
@@ -284,7 +288,7 @@ class Replication:
             # The empty request must name the last entry that was sent, but that entry has been compacted. Go back to
             # probing instead.
             progress.probe(progress.match_index + 1)
-            self._due = True
+            self.due = True
             return
         self._request(progress, progress.next_index - 1, ())
 
@@ -313,7 +317,7 @@ class Replication:
             return
         if answer.rejected:
             if answer.conflict_index > progress.match_index:
-                self._due |= progress.rejected(self._retry_index(progress, answer))
+                self.due |= progress.rejected(self._retry_index(progress, answer))
         self._matched(progress, answer.match_index, probed=not answer.rejected)
 
     def handle_heartbeat_response(self, answer: HeartbeatResponse) -> None:
@@ -326,7 +330,7 @@ class Replication:
         if progress.state is ProgressState.PROBE and progress.probing:
             # The probe or its response may have been lost.
             progress.probing = False
-            self._due = True
+            self.due = True
         self._matched(progress, answer.match_index, probed=False)
 
     def _progress_of_sender(self, answer: AppendResponse | HeartbeatResponse) -> Progress | None:
@@ -369,11 +373,12 @@ class Replication:
     def _matched(self, progress: Progress, index: int, *, probed: bool) -> None:
         if not progress.matched(index, probed=probed):
             return
-        self._due = True
+        self.due = True
         log = self._state.log
         if progress.state is ProgressState.SNAPSHOT and log.term(progress.match_index) is not None:
             progress.probe(progress.match_index + 1)
-        self.count()
+        if progress.match_index > self._commit.index:
+            self.count()
 
     def count(self) -> None:
         """Commit the entries that a majority holds. Call this when entries become durable here or at a peer."""
@@ -382,7 +387,7 @@ class Replication:
         matches[state.me] = state.log.flushed
         if not commit.count(state.membership.configuration, matches, leader_term=state.term):
             return
-        self._due = True
+        self.due = True
         self._on_commit()
 
     def restarted(self, replica: ReplicaId) -> None:
@@ -390,7 +395,7 @@ class Replication:
         progress = self.progress.get(replica)
         if progress is not None:
             progress.forget(self._state.log.last_index + 1)
-            self._due = True
+            self.due = True
 
     def doubted(self, replica: ReplicaId) -> None:
         """Record that the peer may suspect that this leader has failed (C2 closed-connection).
@@ -408,7 +413,7 @@ class Replication:
             return
         if progress.state is ProgressState.PROBE:
             progress.probing = False
-            self._due = True
+            self.due = True
         elif progress.window:
             self._nudge(progress)
 
@@ -420,21 +425,18 @@ class Replication:
         progress.probe(index + 1 if ok else progress.match_index + 1)
         # After a failure, retry only when the peer responds to a heartbeat.
         progress.probing = not ok
-        self._due = True
+        self.due = True
 
     # --- requests ---------------------------------------------------------------------------------------------------
 
-    @property
-    def due(self) -> bool:
-        return self._due
-
     def send_due(self) -> None:
         """Send each peer the entries that its window has room for."""
-        if not self._due:
-            return
-        self._due = False
+        self.due = False
         for progress in self.progress.values():
-            self._pump(progress)
+            if progress.state is not ProgressState.REPLICATE or progress.next_index <= self._state.log.last_index:
+                self._pump(progress)
+            if not self._state.config.announce_ms and self._untold(progress):
+                self._request(progress, progress.next_index - 1, ())
 
     def _pump(self, progress: Progress) -> None:
         log, config = self._state.log, self._state.config
@@ -449,10 +451,7 @@ class Replication:
             progress.probe_sent(progress.next_index - 1 + len(entries))
             self._request(progress, progress.next_index - 1, entries)
             return
-        last = log.last_index
-        if progress.next_index <= last and self._untold(progress):
-            progress.untold_ms = 0
-        while progress.next_index <= last:
+        while progress.next_index <= log.last_index:
             stored = progress.next_index <= log.unloaded
             bytes_max = config.inflight_stored_bytes_max if stored else config.inflight_bytes_max
             if progress.window_full(messages_max=config.inflight_messages_max, bytes_max=bytes_max):
@@ -461,10 +460,8 @@ class Replication:
             request_bytes_max = config.catch_up_bytes_max if previous < self._commit.index else config.append_bytes_max
             entries = log.slice(progress.next_index, bytes_max=request_bytes_max)
             last_sent = previous + len(entries)
-            progress.sent(last_sent, log.bytes_above(previous) - log.bytes_above(last_sent))
+            progress.sent(last_sent, log.bytes_between(previous, last_sent))
             self._request(progress, previous, entries)
-        if not config.announce_ms and self._untold(progress):
-            self._request(progress, progress.next_index - 1, ())
 
     def _request(self, progress: Progress, previous_index: int, entries: tuple[Entry, ...]) -> None:
         state = self._state

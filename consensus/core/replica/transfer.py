@@ -162,8 +162,8 @@ class Transfer:
         return to not in self._state.membership.configuration.voters or self._disconnected(to)
 
     def send_due(self) -> None:
-        """Send `CampaignNow` as soon as the transferee can act on it."""
-        if not self.transferee or self._repeat_ms > 0 or not self._caught_up():
+        """During a transfer, send `CampaignNow` as soon as the transferee can act on it."""
+        if self._repeat_ms > 0 or not self._caught_up():
             return
         state = self._state
         self._repeat_ms = state.config.heartbeat_ms

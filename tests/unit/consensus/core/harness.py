@@ -180,7 +180,10 @@ class Host:
     def drain(self) -> list[AnyMessage]:
         """Process all pending output of the core, and return the messages that it sent."""
         outgoing_messages: list[AnyMessage] = []
+        more = True
         while (ready := self.core.ready()) is not None:
+            assert more, "the core has output, although it had announced none"
+            more = ready.more
             outgoing_messages.extend(
                 loaded for message in ready.messages if (loaded := self.disk.whole(message)) is not None
             )
@@ -188,7 +191,10 @@ class Host:
                 self.writing.append(ready)
             for done in ready.committed:
                 self.applied.append(self.disk.load(done) or done)
-                self.core.applied(done.index)
+                observed = self.core.observable_state()
+                awaited = self.core.applied(done.index)
+                assert awaited or self.core.observable_state() == observed
+                more |= awaited
             self.snapshot_requests.extend(ready.send_snapshot)
             self.reads.extend(ready.reads)
         self.sent.extend(outgoing_messages)

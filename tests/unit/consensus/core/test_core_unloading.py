@@ -127,7 +127,7 @@ def test_core_emits_unloaded_entries_with_size_and_checksum() -> None:
     host.match(2, 4)
     progress = host.core._replication.progress[3]
     progress.probe(2)
-    host.core._replication._due = True
+    host.core._replication.due = True
     ready = host.core.ready()
     (request,) = of(AppendRequest, ready.messages, to=3)
     assert [

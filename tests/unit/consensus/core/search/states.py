@@ -21,7 +21,7 @@ from paramserver.consensus.core.raft.core import RaftCore, RaftElection
 from paramserver.consensus.core.replica.commit import Commit
 from paramserver.consensus.core.replica.durability import Durability
 from paramserver.consensus.core.replica.follower import Follower
-from paramserver.consensus.core.replica.log import Log, _Batch
+from paramserver.consensus.core.replica.log import Log
 from paramserver.consensus.core.replica.membership import Membership
 from paramserver.consensus.core.replica.progress import Progress
 from paramserver.consensus.core.replica.quiescence import Quiescence
@@ -37,7 +37,8 @@ from tests.unit.consensus.core.search.machine import Machine
 
 _CORE = """_state _commit _durability _follower _rejoin _replication _election _transfer _reads _quiescence
     _reconfiguration _incarnations"""
-_ELECTION = "_closed _deadline_ms _elapsed_ms _lost _lost_term _refused _silence_ms _transferred _votes_received"
+_ELECTION = """_closed _deadline_ms _elapsed_ms _lost _lost_term _refused _silence_ms _spread_ms _transferred
+    _votes_received"""
 
 FIELDS = {
     Machine: "host slow_disk snapshots_fail",
@@ -48,13 +49,12 @@ FIELDS = {
     ReplicaState: """me incarnation term vote role leader log membership forgetful removed disk_stalled distrusted
         storage_stalled""",
     Log: "_entries _install _writing base_index base_term flushed issued snapshot unloaded",
-    _Batch: "number last_index",
     Membership: "_history",
     Commit: "applied handed_out index installing",
     Durability: "_commit_issued _held _issued _issued_number durable next_number outgoing",
-    Follower: "_acknowledged _owed _term verified",
+    Follower: "_acknowledged _term owed verified",
     Rejoin: "_clearing _last_index _term",
-    Replication: "_due _heartbeat_elapsed_ms _quorum_elapsed_ms noop_index progress quiesce round snapshots_due",
+    Replication: "_heartbeat_elapsed_ms _quorum_elapsed_ms due noop_index progress quiesce round snapshots_due",
     Progress: """answered applied_index beat_index commit_sent contact contact_beats doubted_round forgetful match_index
         next_index probe_end probing promotion_index quiet_ms replica round sent_index silence_ms skipped_beats state
         streak unapplied untold_ms window window_bytes""",
@@ -76,7 +76,8 @@ OTHER_FIELDS = {
     "references to other parts": """_commit _durability _follower _log _membership _replication _state _transfer
         _disconnected _leadership_confirmed _may_lead _on_commit _on_retired _on_role _on_round _send_snapshot""",
     "constant during a search": "_random config group me protocol random replica",
-    "derived from other fields": "_ends applied configuration index members partners peers voters",
+    "derived from other fields": """_ends applied configuration count index last_index members partners peers position
+        voters""",
     "empty between inputs": "reads sent snapshot_requests",
     "reset by `simplify`": "_now_ms _timeouts _told",
     "for display": "cause dropped",
