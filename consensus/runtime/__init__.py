@@ -2,7 +2,7 @@
 
 A *core* is the pure Raft or Paxos state machine of one replica. A group's *owner* is the server code that proposes its
 commands and supplies its state machine. An *input* is the handling of one event, such as a message or a tick.
-Everything runs on the event loop thread, except for disk I/O and applying entries.
+Everything runs on the event loop thread, except for disk I/O and applying large entries.
 
 The modules, in reading order:
 

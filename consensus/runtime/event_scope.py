@@ -19,19 +19,19 @@ Fatal = Callable[[BaseException], None]
 
 
 class EventScope:
-    """A reusable, reentrant context manager. Entering it returns the result of `running()`."""
+    """A reusable, reentrant context manager. Entering it returns `running`, which the node sets."""
 
-    __slots__ = ("_depth", "_process_ready", "_running", "fatal")
+    __slots__ = ("_depth", "_process_ready", "fatal", "running")
 
-    def __init__(self, *, running: Callable[[], bool], process_ready: Callable[[], None], fatal: Fatal | None) -> None:
-        self._running = running
+    def __init__(self, *, process_ready: Callable[[], None], fatal: Fatal | None) -> None:
+        self.running = False
         self._process_ready = process_ready
         self.fatal = fatal
         self._depth = 0
 
     def __enter__(self) -> bool:
         self._depth += 1
-        return self._running()
+        return self.running
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -54,24 +54,18 @@ class EventScope:
 class ReplicaEventScope:
     """An event scope for one replica, which wraps the scope of its node.
 
-    Entering the scope calls `mark`, so that the node processes this replica's pending work on exit. Entering returns
-    False if either the node or the replica has stopped.
+    Entering the scope calls `begin`, which makes the node process this replica's pending work on exit, and returns
+    whether the replica runs. Entering returns False if either the node or the replica has stopped.
     """
 
-    __slots__ = ("_mark", "_stopped", "_whole")
+    __slots__ = ("_begin", "_whole")
 
-    def __init__(
-        self, whole: AbstractContextManager[bool], *, mark: Callable[[], None], stopped: Callable[[], bool]
-    ) -> None:
+    def __init__(self, whole: AbstractContextManager[bool], *, begin: Callable[[], bool]) -> None:
         self._whole = whole
-        self._mark = mark
-        self._stopped = stopped
+        self._begin = begin
 
     def __enter__(self) -> bool:
-        running = self._whole.__enter__() and not self._stopped()
-        if running:
-            self._mark()
-        return running
+        return self._whole.__enter__() and self._begin()
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

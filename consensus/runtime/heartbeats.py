@@ -159,8 +159,10 @@ class Heartbeats:
         self._wake = wake
         self._pairs: dict[NodeId, _Pair] = {}
         self._elapsed_ms = 0
-        self._beating = False
-        self._owing: set[NodeId] = set()
+        self.beating = False
+        """Whether heartbeats are due in the current event."""
+        self.owing: set[NodeId] = set()
+        """The nodes that get a response to their heartbeat in the current event."""
         self._claimed: dict[NodeId, list[Leadership]] = {}
         self.woken = 0
         """The number of times a group was woken because another node was silent, disagreed about it, or restarted."""
@@ -207,10 +209,10 @@ class Heartbeats:
             pair.since_ms += elapsed_ms
             self._check_silence(pair, elapsed_ms, owed_ms)
         self._elapsed_ms += elapsed_ms
-        self._beating = self._elapsed_ms >= self._beat_ms
-        if self._beating:
+        self.beating = self._elapsed_ms >= self._beat_ms
+        if self.beating:
             self._elapsed_ms %= self._beat_ms
-        return self._beating
+        return self.beating
 
     @property
     def due_in_ms(self) -> int:
@@ -235,19 +237,19 @@ class Heartbeats:
     def claim(self, leaderships: Iterable[tuple[NodeId, Leadership]]) -> None:
         """List these leaderships in the heartbeats that are due now."""
         self._claimed = {}
-        self._owing.update(node for node, pair in self._pairs.items() if pair.answer is not None)
+        self.owing.update(node for node, pair in self._pairs.items() if pair.answer is not None)
         for node, leadership in leaderships:
             if node:
                 self._claimed.setdefault(node, []).append(leadership)
 
     def due(self) -> Iterator[NodeId]:
         """Yield the nodes that need a heartbeat or a response now, even if no group has a message for them."""
-        if self._beating:
+        if self.beating:
             yield from self._claimed
             for node, pair in self._pairs.items():
                 if pair.led.rows and pair.since_ms + self._beat_ms // 2 >= self._asleep_beat_ms:
                     yield node
-        yield from self._owing
+        yield from self.owing
 
     def packed(self, node: NodeId, envelopes: Sequence[Envelope]) -> list[Envelope]:
         """Return the control messages to send to a node, with the groups' heartbeats and responses combined.
@@ -256,16 +258,16 @@ class Heartbeats:
         for example after an election or for a read.
         """
         out = list(envelopes)
-        if self._beating:
+        if self.beating:
             out = self._beat(node, out)
-        if node in self._owing:
+        if node in self.owing:
             out = self._add_answer(node, out)
         return out
 
     def sent(self) -> None:
         """Record that all messages caused by the current event have been sent."""
-        self._beating = False
-        self._owing.clear()
+        self.beating = False
+        self.owing.clear()
 
     def _beat(self, node: NodeId, envelopes: list[Envelope]) -> list[Envelope]:
         pair = self._pair(node)
@@ -318,7 +320,7 @@ class Heartbeats:
         agreed = pair.followed.without(awake) == (beat.asleep, beat.asleep_hash)
         # A response that only confirms leaderships shares a frame with this node's next heartbeat.
         if awake or not (agreed and confirmed and node in self._claimed):
-            self._owing.add(node)
+            self.owing.add(node)
         if agreed:
             return
         if not beat.listed and beat.asleep:

@@ -4,7 +4,8 @@ Each group supplies a `StateMachine` and a `GroupListener`. The node supplies a 
 `WorkerThreads`. These interfaces let the same runtime run on real threads, or in the simulator on a virtual clock.
 
 All callbacks run on the event loop thread, or on the only thread of the simulator. The exception is `StateMachine`,
-whose methods run one at a time, in order, on the apply thread.
+whose methods run one at a time, in order, on the apply thread. If it is an `Estimator`, quick entries are applied on
+the event loop while that thread is idle.
 """
 
 from __future__ import annotations
@@ -61,6 +62,17 @@ class Lender(Protocol):
 
     def end_snapshot(self) -> None:
         """Release the snapshot in progress, which has been completely read or abandoned."""
+
+
+@runtime_checkable
+class Estimator(Protocol):
+    """An optional interface for a state machine whose quick entries may be applied on the event loop."""
+
+    def apply_bytes(self, entry: Entry) -> int | None:
+        """Estimate how many bytes `apply` will process for a NORMAL entry. Return None if it may take long or block.
+
+        The earlier entries of the same batch may not have been applied yet.
+        """
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,3 +269,6 @@ class WorkerThreads(Protocol):
     """
 
     def run(self, thread: str, work: Callable[[], T], done: Callable[[T], None]) -> None: ...
+
+    def idle(self, thread: str) -> bool:
+        """Return whether the event loop has received the results of all of the thread's jobs."""

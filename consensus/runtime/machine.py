@@ -2,8 +2,9 @@
 
 A *capture* is a view of the state at one index. It is written to a snapshot file while later entries are applied.
 
-`MachineHost` keeps the state machine together with its applied index. All its methods run on the apply thread, so the
-index always matches the state (bug: applied_index_apart).
+`MachineHost` keeps the state machine together with its applied index. Its methods run one at a time, so the
+index always matches the state (bug: applied_index_apart). They run on the apply thread, except that the event loop may
+call `estimate` and `apply` while that thread is idle.
 
 Invariants:
 
@@ -27,7 +28,7 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import Configuration, Entry, EntryKind, GroupId, Payload, SnapshotMeta
 from paramserver.consensus.core.replica.log import size_of
-from paramserver.consensus.runtime.interface import Applied, Lender, StateMachine
+from paramserver.consensus.runtime.interface import Applied, Estimator, Lender, StateMachine
 from paramserver.consensus.storage.errors import SnapshotDamaged, UnknownFormat
 from paramserver.consensus.storage.interface import SnapshotStore
 
@@ -37,11 +38,13 @@ Load: TypeAlias = Callable[[Sequence[Entry]], "tuple[Entry, ...] | None"]
 """See `LogStore.load`."""
 ENTRY_OVERHEAD_BYTES = 64
 """The space that an entry occupies in the log in addition to its payload."""
+ENTRY_WORK_BYTES = 64 << 10
+"""The fixed cost of applying an entry, as the number of bytes that could be processed in the same time."""
 
 
-def log_bytes_of(entry: Entry) -> int:
-    """Return the number of bytes that the entry occupies in the log."""
-    return size_of(entry) + ENTRY_OVERHEAD_BYTES
+def log_bytes_of(entries: Sequence[Entry]) -> int:
+    """Return the number of bytes that the entries occupy in the log."""
+    return sum(map(size_of, entries)) + len(entries) * ENTRY_OVERHEAD_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,7 +83,7 @@ class Unreadable:
 
 
 class MachineHost:
-    """A state machine with its applied index and waiting entries. Use it only on the apply thread.
+    """A state machine with its applied index and waiting entries.
 
     `count_loaded` receives the size of each piece of a snapshot or of the log that is read from disk.
     """
@@ -101,6 +104,7 @@ class MachineHost:
         self._group = group
         self._machine = machine
         self._lender = machine if isinstance(machine, Lender) else None
+        self._estimator = machine if isinstance(machine, Estimator) else None
         self._configuration = configuration
         self._suffix = f"n{node}-i{incarnation}"
         self._load = load
@@ -119,6 +123,19 @@ class MachineHost:
         """Return the index and term of the last applied entry."""
         return self._index, self._term
 
+    def estimate(self, entries: Sequence[Entry], *, bytes_max: int) -> int | None:
+        """Return the work of `apply(entries)` in bytes, or None if it may exceed `bytes_max` or wait for a disk."""
+        if self._estimator is None or self._waiting:
+            return None
+        total = 0
+        for entry in entries:
+            if entry.stored_bytes:
+                return None
+            size = self._estimator.apply_bytes(entry) if entry.kind is EntryKind.NORMAL else 0
+            if size is None or (total := total + size + ENTRY_WORK_BYTES) > bytes_max:
+                return None
+        return total
+
     def apply(self, entries: Sequence[Entry]) -> AppliedBatch:
         """Queue `entries`, which may be empty, and apply queued entries.
 
@@ -129,12 +146,17 @@ class MachineHost:
         waiting.extend(entries)
         results: list[Applied] = []
         sizes: list[tuple[int, int]] = []
-        left_bytes = self._batch_bytes + sum(map(log_bytes_of, entries))
-        while left_bytes > 0 and waiting and not self._held and self._read_back() and self._has_room(waiting[0]):
+        left_bytes = self._batch_bytes + log_bytes_of(entries)
+        while left_bytes > 0 and waiting and not self._held:
+            if waiting[0].stored_bytes and not self._read_back():
+                break
+            if self._captured and not self._has_room(waiting[0]):
+                break
             entry = waiting.popleft()
             self._apply(entry, results)
-            sizes.append((entry.index, log_bytes_of(entry)))
-            left_bytes -= sizes[-1][1]
+            size = size_of(entry) + ENTRY_OVERHEAD_BYTES
+            sizes.append((entry.index, size))
+            left_bytes -= size
         remaining = bool(waiting) and not self._held
         return AppliedBatch(
             index=self._index,
@@ -146,14 +168,12 @@ class MachineHost:
         )
 
     def _read_back(self) -> bool:
-        """Load the payloads of the next entries from disk, if they are not in memory.
+        """Load the payloads of the next entries, which are only on disk.
 
         Returns False if the log no longer has those entries. In that case, a snapshot that covers them is about to be
         restored, and applying is suspended until then.
         """
         waiting = self._waiting
-        if not waiting[0].stored_bytes:
-            return True
         part: list[Entry] = []
         size = 0
         for entry in takewhile(lambda entry: entry.stored_bytes, waiting):
@@ -173,9 +193,7 @@ class MachineHost:
 
     def _has_room(self, entry: Entry) -> bool:
         """Return whether applying this entry keeps the snapshot in progress within its memory budget."""
-        if not self._captured or self._lender is None:
-            return True
-        return self._lender.lent_bytes(entry) <= self._budget_bytes
+        return self._lender is None or self._lender.lent_bytes(entry) <= self._budget_bytes
 
     def _apply(self, entry: Entry, results: list[Applied]) -> None:
         if entry.index != self._index + 1:
@@ -274,7 +292,7 @@ class MachineHost:
 
 
 class Backlog:
-    """The size of the committed entries that are waiting for the apply thread. Use it only on the event loop thread."""
+    """The size of the committed entries that are waiting to be applied. Use it only on the event loop thread."""
 
     __slots__ = ("_batches", "bytes")
 
@@ -285,10 +303,9 @@ class Backlog:
         """The total size of these entries in the log."""
 
     def add(self, entries: Sequence[Entry]) -> None:
-        if entries:
-            size = sum(map(log_bytes_of, entries))
-            self._batches.append((entries[-1].index, size))
-            self.bytes += size
+        size = log_bytes_of(entries)
+        self._batches.append((entries[-1].index, size))
+        self.bytes += size
 
     def reached(self, index: int) -> None:
         """Remove the batches up to `index`, which the state now includes."""

@@ -2,7 +2,7 @@
 
 Every event, such as a message, tick, completed disk write or proposal, is handled inside the `event_scope`. When the
 outermost scope exits, the node performs the resulting work of all groups. It sends the outgoing messages in one call
-per destination node and channel.
+per destination node and channel, and then applies the committed entries.
 
 Invariants:
 
@@ -125,12 +125,12 @@ class NodeRuntime:
             silence_ms=options.raft.election_timeout_ms,
             wake=self._wake,
         )
-        self._dirty: dict[GroupId, GroupHandle] = {}
+        self._committed: list[GroupHandle] = []
+        """The groups that have entries to apply at the end of the current event."""
         self._unapplied: dict[GroupId, GroupHandle] = {}
         """The groups that had entries to apply at the last tick, or have had an event since."""
         self._outbox: dict[tuple[NodeId, Channel], list[Envelope]] = {}
-        self._scope = EventScope(running=lambda: self._running, process_ready=self._process_ready, fatal=fatal)
-        self._running = False
+        self._scope = EventScope(process_ready=self._process_ready, fatal=fatal)
         self._stopped = False
         self._ticked_ms = clock.now_ms()
         self._owed_ms = 0
@@ -156,6 +156,7 @@ class NodeRuntime:
             writing=writing,
             sending=Slots(options.transfers_max),
         )
+        self._dirty = self._services.dirty
         self.recovered = self._services.recovered
         self.disk_share = self._services.share
         self._periods = Periods(options.judge_ms)
@@ -259,7 +260,6 @@ class NodeRuntime:
             nodes={replica: self.node, **nodes},
             machine=machine,
             listener=listener,
-            mark=lambda: self._mark(group),
             make_core=lambda recovered: self._make_core(group, replica, configuration, recovered),
             recovered=found,
             problem=problem_of_disk(found, damage=self._damage),
@@ -267,8 +267,8 @@ class NodeRuntime:
         )
         self._groups[group] = self._awake[group] = handle
         handle.storage(stalled=self.fitness.steps_down)
-        if self._running:
-            with self.event_scope():
+        if self._scope.running:
+            with self._scope:
                 handle.start()
         return handle
 
@@ -309,7 +309,7 @@ class NodeRuntime:
 
         `done` is called exactly once. If the request is rejected, `done` is called before this returns.
         """
-        with self.event_scope() as running:
+        with self._scope as running:
             problem = self._problem_of(group, replica, configuration, {})
             if not problem and group in self._recovered:
                 problem = "the log holds a replica of this group; add it, or delete it first"
@@ -328,7 +328,7 @@ class NodeRuntime:
             self._creating[group] = (replica, done)
 
             def durable() -> None:
-                with self.event_scope() as running:
+                with self._scope as running:
                     if not running:
                         return  # `stop` has already called `done`.
                     del self._creating[group]
@@ -351,7 +351,7 @@ class NodeRuntime:
         The tombstone is written even if the replica is not on this node. A different replica of the same group is not
         affected. Repeating the call is safe. `done` is called exactly once.
         """
-        with self.event_scope() as running:
+        with self._scope as running:
             if not running:
                 done(Refused(0, 0, reason="this node is not running"))
             elif (group, replica) in self._deleting:
@@ -388,7 +388,6 @@ class NodeRuntime:
             handle.stop()
             thread = handle.apply_thread
             del self._groups[group]
-            self._dirty.pop(group, None)
             self._awake.pop(group, None)
             self._unapplied.pop(group, None)
             self._woke(group)
@@ -418,7 +417,7 @@ class NodeRuntime:
                 waiting(ReplicaDeleted(group, replica))
 
         def durable() -> None:
-            with self.event_scope() as running:
+            with self._scope as running:
                 if running and thread:
                     # Jobs run in order, so this empty job completes after all the replica's earlier jobs.
                     run(thread, lambda: None, remove_files)
@@ -453,8 +452,8 @@ class NodeRuntime:
 
         If the data directory is new, call this only after all members of the cluster have stored the directory's UUID.
         """
-        with self.event_scope():
-            self._running = True
+        with self._scope:
+            self._scope.running = True
             self._ticked_ms = self._clock.now_ms()
             for handle in self._groups.values():
                 handle.start()
@@ -467,10 +466,10 @@ class NodeRuntime:
         """
         if self._stopped:
             return
-        with self.event_scope():
+        with self._scope:
             for handle in list(self._groups.values()):
                 handle.stop()
-            self._running = False
+            self._scope.running = False
             self._stopped = True
             creating, self._creating = self._creating, {}
             for _, created in creating.values():
@@ -492,13 +491,13 @@ class NodeRuntime:
         return self._scope
 
     def received(self, node: NodeId, envelopes: Sequence[Envelope]) -> None:
-        with self.event_scope() as running:
+        with self._scope as running:
             if not running:
                 self.dropped["not_running"] += len(envelopes)
                 return
             for envelope in envelopes:
                 message = envelope.message
-                if isinstance(message, NodeHeartbeat | NodeHeartbeatAnswer):
+                if isinstance(message, (NodeHeartbeat, NodeHeartbeatAnswer)):
                     self._node_heartbeat_received(node, message)
                 elif isinstance(message, FitnessReport):
                     self.fitness.received(node, message)
@@ -534,7 +533,7 @@ class NodeRuntime:
         return handle is not None and handle.replica == replica and handle.contact(node, peer, term)
 
     def connection(self, node: NodeId, *, closed: bool) -> None:
-        with self.event_scope() as running:
+        with self._scope as running:
             if not running:
                 return
             self.fitness.connection(node, closed=closed)
@@ -546,7 +545,7 @@ class NodeRuntime:
         self._steady = False
         now_ms = self._clock.now_ms()
         elapsed_ms, self._ticked_ms = now_ms - self._ticked_ms, now_ms
-        with self.event_scope() as running:
+        with self._scope as running:
             if running:
                 self._pass(elapsed_ms, now_ms)
         options = self._options
@@ -616,35 +615,49 @@ class NodeRuntime:
 
     # --- performing pending work ------------------------------------------------------------------------------------
 
-    def _mark(self, group: GroupId) -> None:
-        handle = self._groups.get(group)
-        if handle is not None:
-            self._dirty[group] = handle
-
     def _queue(self, node: NodeId, channel: Channel, envelope: Envelope) -> None:
         self._outbox.setdefault((node, channel), []).append(envelope)
 
     def _process_ready(self) -> None:
-        self._process_ready_groups()
+        """Finish an event. Writes and messages come first, because disks and peers then work during the applying."""
+        heartbeats, loop_bytes = self.heartbeats, self._options.loop_apply_bytes
         while True:
-            for node in self.heartbeats.due():
-                self._outbox.setdefault((node, Channel.CONTROL), [])
+            if self._dirty:
+                self._process_ready_groups()
+            if heartbeats.beating or heartbeats.owing:
+                self._pack_heartbeats()
             outbox, self._outbox = self._outbox, {}
             for (node, channel), envelopes in outbox.items():
-                leaving = self.heartbeats.packed(node, envelopes) if channel is Channel.CONTROL else envelopes
-                if leaving:
-                    self._transport.send(node, channel, leaving)
-            self.heartbeats.sent()
-            if not self._dirty:
+                self._transport.send(node, channel, envelopes)
+            committed, self._committed = self._committed, []
+            for handle in committed:
+                loop_bytes = handle.apply_committed(loop_bytes)
+            if not (self._dirty or self._outbox):
                 return
-            self._process_ready_groups()
+
+    def _pack_heartbeats(self) -> None:
+        """Add the node heartbeats and responses that are due to the outbox. They absorb those of the groups."""
+        nodes = [node for node, channel in self._outbox if channel is Channel.CONTROL]
+        for node in dict.fromkeys([*nodes, *self.heartbeats.due()]):
+            if envelopes := self.heartbeats.packed(node, self._outbox.get((node, Channel.CONTROL), ())):
+                self._outbox[node, Channel.CONTROL] = envelopes
+        self.heartbeats.sent()
 
     def _process_ready_groups(self) -> None:
         while self._dirty:
             group = next(iter(self._dirty))
-            handle = self._unapplied[group] = self._dirty.pop(group)
+            del self._dirty[group]
+            if (handle := self._groups.get(group)) is None:
+                continue
+            self._unapplied[group] = handle
             handle.process_ready()
-            self._follow_sleep(group, handle)
+            if handle.committed:
+                self._committed.append(handle)
+            if handle.asleep is not None or group in self._sleeping:
+                self._follow_sleep(group, handle)
+            if self._steady and not handle.timer.steady and group in self._awake:
+                self._steady = False
+                self.tick_soon()
 
     # --- quiescent (sleeping) groups --------------------------------------------------------------------------------
 
@@ -659,9 +672,6 @@ class NodeRuntime:
             return
         if handle.needs_ticks:
             self._awake[group] = handle
-            if self._steady and not handle.timer.steady:
-                self._steady = False
-                self.tick_soon()
         else:
             self._awake.pop(group, None)
         known, asleep = self._sleeping.get(group), handle.asleep

@@ -13,6 +13,7 @@ from paramserver.consensus.core.replica.config import RaftConfig
 MIB = 1 << 20
 ENTRY_MEMORY_BYTES = 300
 """The approximate memory that a log entry uses in addition to its payload."""
+_MAY_BE_ZERO = ("drain_ms", "loop_apply_bytes", "prefer_after_ms", "volume_bytes")
 
 
 def default_raft() -> RaftConfig:
@@ -55,6 +56,11 @@ class RuntimeOptions:
     Above this limit, a leader rejects commands as busy and a follower drops them. That keeps the log from growing
     without limit, because entries cannot be deleted from it until they are applied. If all groups together
     exceed the limit, followers keep further entries only on disk.
+    """
+    loop_apply_bytes: int = 2 * MIB + 256 * 1024
+    """The most work per event that the event loop applies itself, as the state machines estimate it. It may be 0.
+
+    That saves two wake-ups per batch. The apply thread takes all other batches, so that they delay no heartbeat.
     """
     reads_max: int = 65536
     """The maximum number of pending reads per group, including those that are waiting for entries to be applied."""
@@ -226,7 +232,7 @@ class RuntimeOptions:
         for name in self.__slots__:
             value = getattr(self, name)
             may_be_none = name.startswith("keep_") or name.endswith(("_bytes_per_s", "_yield_ms"))
-            least = 0 if may_be_none or name in ("drain_ms", "prefer_after_ms", "volume_bytes") else 1
+            least = 0 if may_be_none or name in _MAY_BE_ZERO else 1
             if name not in ("protocol", "raft", "priority_groups", "slowdown_max") and (
                 not isinstance(value, int) or isinstance(value, bool) or value < least
             ):

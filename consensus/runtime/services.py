@@ -12,7 +12,7 @@ from dataclasses import field
 from typing import TypeVar
 
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.consensus.core.interface import NodeId
+from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime.disk import WatchedWriter
 from paramserver.consensus.runtime.disk_share import DiskShare
 from paramserver.consensus.runtime.interface import APPLY_THREAD, Clock, WorkerThreads
@@ -98,6 +98,8 @@ class Services:
     sending: Slots
     log_busy: Callable[[], bool] = lambda: False
     """Returns whether log writes are pending. Snapshot writers give those writes priority."""
+    dirty: dict[GroupId, None] = field(default_factory=dict)
+    """The groups whose cores may have work ready, in the order of their events."""
     applying: ApplyLoad = field(default_factory=ApplyLoad)
     recovered: RecoveredBytes = field(default_factory=RecoveredBytes)
     avoided: set[NodeId] = field(default_factory=set)

@@ -111,6 +111,9 @@ def draw_options(source: random.Random, seed: int) -> SimulationOptions:
         raft=raft,
         snapshot_log_bytes_min=source.choice((4 * KIB, 24 * KIB, 24 * KIB, 1024 * KIB)),
         keep_bytes_max=source.choice((0, 4 * KIB, 16 * KIB)),
+        loop_apply_bytes=stream(seed, "applying").choice(
+            (0, 256 * KIB, usual.loop_apply_bytes, usual.loop_apply_bytes)
+        ),
     )
     wal = WalOptions(
         segment_bytes=source.choice((32 * KIB, 64 * KIB, 256 * KIB)),

@@ -90,6 +90,10 @@ class Ledger:
         self.last[client] = (sequence, position, answered)
         return Place(position, False, answered)
 
+    def apply_bytes(self, entry: Entry) -> int | None:
+        """Call every eighth command slow, so that batches alternate between the event loop and the apply thread."""
+        return len(entry.payload) if entry.crc % 8 else None
+
     def digest(self) -> bytes:
         """Return a digest of all commands in order. The commands also determine the register and the counter."""
         return self._chain[-1] if self._chain else EMPTY

@@ -7,6 +7,7 @@ Each worker thread runs one task at a time, in order. A result reaches the main 
 from __future__ import annotations
 
 import random
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol, TypeVar
@@ -59,11 +60,16 @@ class SimulatedThreads:
         self._process = process
         self._free_at_us: dict[str, int] = {}
         self._posted_at_us = 0
+        self._unfinished: Counter[str] = Counter()
+
+    def idle(self, thread: str) -> bool:
+        return not self._unfinished[thread]
 
     def run(self, thread: str, work: Callable[[], T], done: Callable[[T], None]) -> None:
         profile = self._profile()
         end = max(self._scheduler.now_us, self._free_at_us.get(thread, 0)) + between(self._random, profile.work_us)
         self._free_at_us[thread] = end
+        self._unfinished[thread] += 1
 
         def work_now() -> None:
             now_us, before = self._scheduler.now_us, self._disk.written_bytes()
@@ -79,7 +85,11 @@ class SimulatedThreads:
             # An event loop's queue is first in, first out, so results from all threads arrive in posting order.
             at = self._scheduler.now_us + between(self._random, self._profile().post_us)
             self._posted_at_us = max(at, self._posted_at_us)
-            self._process.later(self._posted_at_us - self._scheduler.now_us, "", lambda: done(result))
+            self._process.later(self._posted_at_us - self._scheduler.now_us, "", lambda: deliver(result))
+
+        def deliver(result: T) -> None:
+            self._unfinished[thread] -= 1
+            done(result)
 
         self._process.on_thread(end - self._scheduler.now_us, work_now)
 

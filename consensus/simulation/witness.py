@@ -12,7 +12,7 @@ from itertools import chain
 from typing import Any
 
 from paramserver.consensus.core.interface import Entry, NodeId, Payload
-from paramserver.consensus.runtime.interface import Lender, StateMachine
+from paramserver.consensus.runtime.interface import Estimator, Lender, StateMachine
 from paramserver.consensus.simulation.errors import Violated
 
 
@@ -57,6 +57,7 @@ class WitnessedMachine:
 
     def __init__(self, inner: StateMachine, witness: Witness, node: NodeId) -> None:
         self.inner = inner
+        self._estimator = inner if isinstance(inner, Estimator) else None
         self.last_index = 0
         self._witness = witness
         self._node = node
@@ -65,6 +66,9 @@ class WitnessedMachine:
         self._witness.applied(self._node, self.last_index, entry)
         self.last_index = entry.index
         return self.inner.apply(entry)
+
+    def apply_bytes(self, entry: Entry) -> int | None:
+        return None if self._estimator is None else self._estimator.apply_bytes(entry)
 
     def snapshot(self) -> Iterator[Payload]:
         return chain((self.last_index.to_bytes(self._INDEX_BYTES, "little"),), self.inner.snapshot())

@@ -4,9 +4,10 @@ A known answer is the digest of what an optimizer, a codec or a sum computes fro
 ordinary, huge, subnormal and infinite numbers. Optimizers and codecs declare their own expected digests, and
 `_EXPECTED` holds the rest.
 
-The apply thread and the sum thread each call `check_arithmetic` when they start. Nodes also send `known_answers()` to
-their peers, as part of `features.announcement`. Each digest has a name, and two nodes compare the digests for all names
-that they have in common.
+The apply thread and the sum thread each call `check_arithmetic` when they start. That also checks the event loop,
+whose floating-point settings they inherit. Nodes also send `known_answers()` to their peers, as part of
+`features.announcement`. Each digest has a name, and two nodes compare the digests for all names that they have in
+common.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ class PlannedTransfer:
 
     def has_drained_for(self, drain_ms: int) -> bool:
         """Return whether the listener's time is up. Further commands would keep the successor from catching up."""
-        return self.draining and self._elapsed_ms >= drain_ms
+        return self._to != 0 and self._elapsed_ms >= drain_ms
 
     def begin(self, to: ReplicaId, term: int) -> None:
         """Start draining. The caller has checked that the core would accept this transfer in this term."""
@@ -104,7 +104,7 @@ class AdminRequests:
     def change(self, core: Core, change: MembershipChange, done: MembershipDone) -> None:
         """Propose a membership change. If it is rejected immediately, `done` is called before this returns."""
         led_term = core.status().term
-        if len(self.memberships) >= self._options.orders_max:
+        if len(self.memberships.waiting) >= self._options.orders_max:
             done(Refused(self._replica, led_term, busy=True, reason="too many membership changes are pending"))
             return
         try:
@@ -130,7 +130,7 @@ class AdminRequests:
             reason = f"leadership is being transferred to replica {self.transfers.target}"
             done(Refused(self._replica, status.term, busy=True, reason=reason))
             return
-        if len(self.transfers) >= self._options.orders_max:
+        if len(self.transfers.waiting) >= self._options.orders_max:
             done(Refused(self._replica, status.term, busy=True, reason="too many leadership transfers are pending"))
             return
         if not self.transfers.target:

@@ -12,10 +12,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from operator import attrgetter
 
 from paramserver.consensus.core.interface import AppendRequest, Entry, GroupId, ReplicaId
 from paramserver.consensus.runtime.services import LOADS_THREAD, Services
 
+_stored_bytes = attrgetter("stored_bytes")
 WAITING_MAX = 256
 """The maximum number of waiting requests per follower.
 
@@ -70,7 +72,7 @@ class EntryLoader:
 
 
 def _is_whole(request: AppendRequest) -> bool:
-    return not any(entry.stored_bytes for entry in request.entries)
+    return not any(map(_stored_bytes, request.entries))
 
 
 def _with(request: AppendRequest, entries: tuple[Entry, ...]) -> AppendRequest:

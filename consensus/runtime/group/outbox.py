@@ -17,6 +17,8 @@ from paramserver.consensus.transport.interface import Channel, Envelope, Snapsho
 
 PRIORITY_BYTES_MAX = 16 << 10
 """The largest append request that may use the control channel. It is too small to delay a heartbeat."""
+NOTE_CARRIERS = (AppendResponse, HeartbeatResponse)
+_BULKY = (AppendRequest, SnapshotChunk)
 
 
 def channel_of(message: TransportMessage) -> Channel:
@@ -26,7 +28,7 @@ def channel_of(message: TransportMessage) -> Channel:
     append requests stay in order. All other messages use the control channel, where they never wait behind large
     payloads (C3 control-apart, bug: control_over_bulk).
     """
-    return Channel.BULK if isinstance(message, AppendRequest | SnapshotChunk) else Channel.CONTROL
+    return Channel.BULK if isinstance(message, _BULKY) else Channel.CONTROL
 
 
 class Outbox:
@@ -55,20 +57,22 @@ class Outbox:
             self._services.dropped["peer_without_node"] += 1
             return
         note = b""
-        if isinstance(message, AppendResponse | HeartbeatResponse):
+        if isinstance(message, NOTE_CARRIERS):
             note = self._listener.note()
             if len(note) > self._services.options.note_bytes_max:
                 self._services.dropped["note_too_long"] += 1
                 note = b""
-        self._services.send(node, self._channel_of(message), Envelope(self._group, message, note))
+        if self._group in self._services.options.priority_groups and isinstance(message, AppendRequest):
+            channel = self._priority_channel(message)
+        else:
+            channel = channel_of(message)
+        self._services.send(node, channel, Envelope(self._group, message, note))
 
-    def _channel_of(self, message: TransportMessage) -> Channel:
+    def _priority_channel(self, message: AppendRequest) -> Channel:
         """Keep a priority group's small requests off the bulk channel, where megabytes may be buffered ahead of them.
 
         They still follow the group's own large requests there, because the peer would reject one that arrived early.
         """
-        if self._group not in self._services.options.priority_groups or not isinstance(message, AppendRequest):
-            return channel_of(message)
         if message.to not in self._bulk_until and carried_bytes(message) <= PRIORITY_BYTES_MAX:
             return Channel.CONTROL
         self._bulk_until[message.to] = message.term, message.previous_index + len(message.entries)

@@ -150,34 +150,31 @@ class PendingMembershipChanges:
     completes with `Unknown`. Repeating a request is safe.
     """
 
-    __slots__ = ("_waiting",)
+    __slots__ = ("waiting",)
 
     def __init__(self) -> None:
-        self._waiting: list[_Change] = []
-
-    def __len__(self) -> int:
-        return len(self._waiting)
+        self.waiting: list[_Change] = []
 
     def add(self, wanted: MembershipChange, done: MembershipDone, *, led_term: int, term: int, index: int) -> None:
-        self._waiting.append(_Change(wanted, led_term, term, index, done))
+        self.waiting.append(_Change(wanted, led_term, term, index, done))
 
     def update(self, status: Status) -> None:
         """Complete the changes whose outcome follows from the core's new status."""
-        if not self._waiting:
+        if not self.waiting:
             return
-        waiting, self._waiting = self._waiting, []
+        waiting, self.waiting = self.waiting, []
         decided = []
         for change in waiting:
             outcome = _outcome_of(change, status)
             if outcome is None:
-                self._waiting.append(change)
+                self.waiting.append(change)
             else:
                 decided.append((change, outcome))
         for change, outcome in decided:
             change.done(outcome)
 
     def stop(self) -> None:
-        waiting, self._waiting = self._waiting, []
+        waiting, self.waiting = self.waiting, []
         for change in waiting:
             change.done(Unknown(change.term, change.index))
 
@@ -213,26 +210,23 @@ def is_final(configuration: Configuration, wanted: MembershipChange) -> bool:
 class PendingTransfers:
     """The pending requests to transfer leadership. They all have the same target and share one transfer."""
 
-    __slots__ = ("_elapsed_ms", "_from_term", "_target", "_waiting")
+    __slots__ = ("_elapsed_ms", "_from_term", "_target", "waiting")
 
     def __init__(self) -> None:
-        self._waiting: list[TransferDone] = []
+        self.waiting: list[TransferDone] = []
         self._target: ReplicaId = 0
         self._from_term = 0
         self._elapsed_ms = 0
 
-    def __len__(self) -> int:
-        return len(self._waiting)
-
     @property
     def target(self) -> ReplicaId:
         """The replica that is to become leader, or 0 if no request is pending."""
-        return self._target if self._waiting else 0
+        return self._target if self.waiting else 0
 
     def add(self, target: ReplicaId, term: int, done: TransferDone) -> None:
-        if not self._waiting:
+        if not self.waiting:
             self._target, self._from_term, self._elapsed_ms = target, term, 0
-        self._waiting.append(done)
+        self.waiting.append(done)
 
     def tick(self, elapsed_ms: int) -> None:
         self._elapsed_ms += elapsed_ms
@@ -242,7 +236,7 @@ class PendingTransfers:
 
         The requests fail after `give_up_ms`, regardless of the core's progress.
         """
-        if not self._waiting:
+        if not self.waiting:
             return
         if status.leader == self._target and status.term > self._from_term:
             self._end(Transferred(status.leader, status.term))
@@ -260,6 +254,6 @@ class PendingTransfers:
         self._end(Refused(status.leader, status.term, reason=reason))
 
     def _end(self, outcome: TransferOutcome) -> None:
-        waiting, self._waiting = self._waiting, []
+        waiting, self.waiting = self.waiting, []
         for done in waiting:
             done(outcome)

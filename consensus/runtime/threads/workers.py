@@ -6,6 +6,7 @@ import math
 import queue
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, TypeVar
@@ -29,8 +30,7 @@ class NamedThreads:
 
     Thread priorities and Python's switch interval keep their defaults. In measurements, a shorter switch interval or a
     shorter time slice for the event loop made no difference. A lower priority for these threads increased the loop's
-    latency. Even small commands are applied on a worker thread, because applying them on the loop cost the leader just
-    as much CPU time.
+    latency.
     """
 
     def __init__(
@@ -61,6 +61,8 @@ class NamedThreads:
         self._jobs_max = jobs_max
         self._queues: dict[str, queue.SimpleQueue[tuple[Callable[[], Any], Callable[[Any], None]] | None]] = {}
         self._threads: dict[str, threading.Thread] = {}
+        self._unfinished: Counter[str] = Counter()
+        """The number of each thread's jobs whose results are not delivered yet. Only the event loop uses it."""
         self._closing = False
         for name in names:
             self._begin(name)
@@ -81,7 +83,15 @@ class NamedThreads:
             jobs = self._begin(thread)
         if jobs.qsize() >= self._jobs_max:
             raise RuntimeError(f"the queue of thread {thread} is full: {self._jobs_max} jobs are waiting")
+        self._unfinished[thread] += 1
         jobs.put((work, done))
+
+    def idle(self, thread: str) -> bool:
+        return not self._unfinished.get(thread)
+
+    def _deliver(self, thread: str, done: Callable[[T], None], result: T) -> None:
+        self._unfinished[thread] -= 1
+        done(result)
 
     def close(self, timeout_s: float = 10.0) -> bool:
         """Finish all submitted jobs and stop the threads. Return False on a timeout."""
@@ -106,7 +116,7 @@ class NamedThreads:
                     wake_at_s = min(wake_at_s, now_s + BATCH_S)
                 if wake := wake_at_s <= (now_s + BATCH_S if jobs.empty() else now_s):
                     wake_at_s = math.inf
-                self._report(partial(done, result), self._post if wake else self._leave)
+                self._report(partial(self._deliver, name, done, result), self._post if wake else self._leave)
                 del job, work, done, result  # Their payloads must not stay in memory until the next job arrives.
         except BaseException as error:
             self._fatal(error)

@@ -167,6 +167,9 @@ class WorkerThreads:
     def run(self, thread: str, work: Callable[[], Any], done: Callable[[Any], None]) -> None:
         self.queues.setdefault(thread, deque()).append((work, done))
 
+    def idle(self, thread: str) -> bool:
+        return not self.queues.get(thread)
+
     def work(self) -> bool:
         worked = False
         for thread, jobs in list(self.queues.items()):

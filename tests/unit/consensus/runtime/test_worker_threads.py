@@ -63,3 +63,16 @@ def test_prestarted_thread_works_when_no_new_thread_can_start(monkeypatch: pytes
     with pytest.raises(RuntimeError, match="new thread"):
         threads.run("another", lambda: 7, results.append)
     assert threads.close()
+
+
+def test_a_thread_is_idle_only_after_its_results_are_delivered() -> None:
+    """Otherwise, work on the event loop could pass a result that is still on its way."""
+    posted: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+    threads, seen = NamedThreads(posted.put), list[bool]()
+    threads.run("apply", lambda: 1, lambda _: seen.append(threads.idle("apply")))
+    deliver = posted.get(timeout=30)
+    assert not threads.idle("apply")
+    assert threads.idle("sum")
+    deliver()
+    assert seen == [True]
+    assert threads.close()
