@@ -15,8 +15,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 
-from paramserver.consensus.core.interface import AppendRequest, Entry, EntryKind, GroupId
+from paramserver.consensus.core.interface import AppendRequest, Entry, EntryKind
 from paramserver.consensus.core.replica.log import size_of
 from paramserver.consensus.runtime.interface import Clock, LogWriter
 from paramserver.consensus.runtime.options import RuntimeOptions
@@ -83,6 +84,7 @@ class WatchedWriter:
 
     def __init__(self, writer: LogWriter, options: RuntimeOptions, clock: Clock) -> None:
         self._writer = writer
+        self.release, self.load, self.full, self.exhausted = writer.release, writer.load, writer.full, writer.exhausted
         self._clock = clock
         self._options = options
         self._waiting = self._waiting_bytes = self._entries = self._entries_max = 0
@@ -102,25 +104,28 @@ class WatchedWriter:
         self._counted_ms = clock.now_ms()
 
     def submit(self, append: GroupAppend, done: Callable[[], None]) -> None:
-        size = sum(sizes := list(map(size_of, append.entries)))
         self._count_backlog()
+        size = large = 0
+        for entry in append.entries:
+            length = len(entry.payload)
+            size += length
+            large += length >= LARGE_ENTRY_BYTES
+            self.squared_entry_bytes += length * length
         self.entry_bytes += size
-        self.squared_entry_bytes += sum(one * one for one in sizes)
         self._waiting += 1
         self._waiting_bytes += size
-        self._entries += (entries := sum(one >= LARGE_ENTRY_BYTES for one in sizes))
+        self._entries += large
         self._entries_max = max(self._entries_max, self._entries)
         self.note_load(size)
+        self._writer.submit(append, partial(self._durable, size, large, done))
 
-        def durable() -> None:
-            self._count_backlog()
-            self._waiting -= 1
-            self._entries -= entries
-            self._waiting_bytes -= size
-            self._quiet_ms = 0
-            done()
-
-        self._writer.submit(append, durable)
+    def _durable(self, size: int, large: int, done: Callable[[], None]) -> None:
+        self._count_backlog()
+        self._waiting -= 1
+        self._waiting_bytes -= size
+        self._entries -= large
+        self._quiet_ms = 0
+        done()
 
     def _count_backlog(self) -> None:
         now_ms = self._clock.now_ms()
@@ -129,21 +134,9 @@ class WatchedWriter:
         if self._waiting_bytes and elapsed_ms <= self._options.stall_ms and not self._writer.exhausted():
             self.backlog_ms += elapsed_ms * min(1.0, self._waiting_bytes / self.typical_entry_bytes)
 
-    def release(self, group: GroupId, below_index: int) -> None:
-        self._writer.release(group, below_index)
-
-    def load(self, group: GroupId, entries: Sequence[Entry]) -> tuple[Entry, ...] | None:
-        return self._writer.load(group, entries)
-
     @property
     def space(self) -> LogSpace:
         return self._writer.space
-
-    def full(self) -> bool:
-        return self._writer.full()
-
-    def exhausted(self) -> bool:
-        return self._writer.exhausted()
 
     @property
     def durable_entry_bytes(self) -> int:

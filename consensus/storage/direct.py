@@ -16,18 +16,19 @@ import fcntl
 import mmap
 import os
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 import numpy as np
 
+from paramserver.consensus.buffers import LARGE_BYTES, address_of
 from paramserver.consensus.core.interface import Payload
 from paramserver.consensus.storage.filesystem import OsFile, OsFileSystem
 
 SECTOR_BYTES = 4096
 """Direct I/O requires the file offset, the length and the memory address to be multiples of this size."""
 STAGING_BYTES = 4 << 20
-"""The size of each thread's aligned buffer, which is the most that one system call writes."""
-SHORT_BYTES = 64 << 10
+"""The size of each thread's aligned buffer, which is the most that is copied for one system call."""
+SHORT_BYTES = 256 << 10
 """Buffers up to this size are copied with the GIL held, because that is faster than releasing and reacquiring it."""
 
 
@@ -52,9 +53,7 @@ class DirectFile(OsFile):
         if not self._refused and offset % SECTOR_BYTES == 0 and sum(map(len, buffers)) % SECTOR_BYTES == 0:
             try:
                 self._set_direct(True)
-                at = offset
-                for piece in _staging.pieces(buffers):
-                    at = self._write_all([piece], at)
+                self._write_sectors(buffers, offset)
                 return
             except OSError as error:
                 if error.errno != errno.EINVAL:
@@ -63,6 +62,36 @@ class DirectFile(OsFile):
         self._set_direct(False)
         self._cached = True
         super().pwrite(buffers, offset)
+
+    def _write_sectors(self, buffers: Sequence[Payload], offset: int) -> None:
+        """Copy the buffers to aligned memory, and write them whenever that memory is full.
+
+        If a large buffer has the same offset in a page as in a sector, its complete pages are written without a copy.
+        """
+        memory = _staging.memory
+        pieces: list[Payload] = []
+        start = end = 0  # The bytes `memory[start:end]` follow `pieces`.
+        for buffer in buffers:
+            rest = memoryview(buffer)
+            if len(rest) >= LARGE_BYTES and (address_of(rest) - end) % SECTOR_BYTES == 0:
+                first = -end % SECTOR_BYTES
+                last = len(rest) - (len(rest) - first) % SECTOR_BYTES
+                memory[end : end + first] = rest[:first]
+                pieces += memory[start : end + first], rest[first:last]
+                start = end = end + first
+                rest = rest[last:]
+            while rest:
+                if end == STAGING_BYTES:
+                    offset = self._write_all([*pieces, memory[start:end]], offset)
+                    pieces, start, end = [], 0, 0
+                part, rest = rest[: STAGING_BYTES - end], rest[STAGING_BYTES - end :]
+                target = memory[end : end + len(part)]
+                if len(part) <= SHORT_BYTES:
+                    target[:] = part
+                else:
+                    np.copyto(np.frombuffer(target, np.uint8), np.frombuffer(part, np.uint8))
+                end += len(part)
+        self._write_all([*pieces, memory[start:end]], offset)
 
     def pread(self, length: int, offset: int) -> bytes:
         self._set_direct(False)
@@ -94,29 +123,7 @@ class _Staging(threading.local):
         # Huge pages, if the kernel supports them, let a write reach the disk in fewer pieces.
         with contextlib.suppress(OSError):
             memory.madvise(mmap.MADV_HUGEPAGE)
-        self._memory = memoryview(memory)
-
-    def pieces(self, buffers: Sequence[Payload]) -> Iterator[memoryview]:
-        """Copy `buffers` into aligned memory and yield it piece by piece. Each piece overwrites the previous one."""
-        memory, filled = self._memory, 0
-        for buffer in buffers:
-            rest = memoryview(buffer)
-            while rest:
-                part, rest = rest[: STAGING_BYTES - filled], rest[STAGING_BYTES - filled :]
-                _copy(part, memory[filled : filled + len(part)])
-                filled += len(part)
-                if filled == STAGING_BYTES:
-                    yield memory
-                    filled = 0
-        if filled:
-            yield memory[:filled]
+        self.memory = memoryview(memory)
 
 
 _staging = _Staging()
-
-
-def _copy(source: memoryview, target: memoryview) -> None:
-    if len(source) <= SHORT_BYTES:
-        target[:] = source
-    else:
-        np.copyto(np.frombuffer(target, np.uint8), np.frombuffer(source, np.uint8))

@@ -59,7 +59,9 @@ class OsFile:
     def _write_all(self, buffers: list[Payload], offset: int) -> int:
         while buffers:
             written = os.pwritev(self._descriptor, buffers, offset)
-            if written == 0 and any(len(buffer) for buffer in buffers):
+            if written == sum(map(len, buffers)):
+                return offset + written
+            if written == 0:
                 raise OSError(errno.EIO, "wrote nothing", self.path)
             offset += written
             buffers = _rest(buffers, written)

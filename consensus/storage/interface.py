@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import field
+from operator import attrgetter
 from typing import Protocol
 
 from paramserver.consensus.core.dataclass import dataclass
@@ -25,6 +26,8 @@ from paramserver.consensus.core.interface import (
     SnapshotMeta,
 )
 from paramserver.consensus.storage.space import LogSpace
+
+_kind, _payload = attrgetter("kind"), attrgetter("payload")
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +74,12 @@ class GroupAppend:
     @property
     def fits_reserve(self) -> bool:
         """Whether this append may use the space that is reserved for a full disk."""
-        return self.urgent or all(entry.kind is not EntryKind.NORMAL for entry in self.entries)
+        return self.urgent or EntryKind.NORMAL not in map(_kind, self.entries)
+
+    @property
+    def payload_bytes(self) -> int:
+        """The total size of the entries' payloads."""
+        return sum(map(len, map(_payload, self.entries)))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -169,9 +177,9 @@ class LogStore(Protocol):
     def write(self, appends: Sequence[GroupAppend]) -> None:
         """Write the appends to the log, starting new segments as needed. They are durable only after `sync`.
 
-        The appends form one batch and one vectored write, unless they exceed `flush_bytes_max` (8 MiB by default). A
-        single larger entry is never split. On a full disk, appends that contain no commands can still use reserved
-        space.
+        The appends form one batch and one vectored write, unless they exceed `flush_bytes_max` (8 MiB by default). An
+        entry of at least 1 MiB also starts a new batch. An entry is never split. On a full disk, appends that contain
+        no commands can still use reserved space.
 
         Raises:
             StorageFull: There is no space. The caller must pass the same append objects again later, keeping their

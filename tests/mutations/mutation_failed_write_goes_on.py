@@ -1,6 +1,8 @@
 """The process continues after a failed log write, so the next entry replaces the lost entry."""
 
-from collections.abc import Callable
+import contextlib
+from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -12,15 +14,19 @@ CAUGHT_BY = ["tests/unit/consensus/storage/test_crash_points.py::test_synced_wri
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    do_io = Wal._io
+    put = Wal._put
 
-    def forgive_writes(self: Wal, what: str, call: Callable[[], None]) -> None:
-        if what != "writing the log":
-            do_io(self, what, call)
-            return
+    def forgive_writes(self: Wal, active, pending, buffers) -> None:
+        prepared = active.prepared
+
+        def pwrite(buffers, offset: int) -> None:
+            with contextlib.suppress(OSError):
+                prepared.file.pwrite(buffers, offset)
+
+        active.prepared = replace(prepared, file=SimpleNamespace(pwrite=pwrite))
         try:
-            call()
-        except OSError:
-            return
+            put(self, active, pending, buffers)
+        finally:
+            active.prepared = prepared
 
-    monkeypatch.setattr(Wal, "_io", forgive_writes)
+    monkeypatch.setattr(Wal, "_put", forgive_writes)

@@ -12,8 +12,8 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    def report_first(self, written):
-        self._report([done for _, done in written])
+    def report_first(self, appends, dones):
+        self._post(lambda: [done() for done in dones])
         self._sync()
 
     monkeypatch.setattr(ThreadLogWriter, "_persist", report_first)

@@ -28,7 +28,6 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TypeAlias
 
 from paramserver.consensus.core.interface import EntryKind, GroupId
-from paramserver.consensus.core.replica.log import size_of
 from paramserver.consensus.storage.interface import GroupAppend
 
 Waiting: TypeAlias = tuple[GroupAppend, Callable[[], None]]
@@ -37,18 +36,16 @@ SMALL_PER_FLUSH = 64
 """An append is small if a flush could hold this many of its size."""
 
 
-def _size(append: GroupAppend) -> int:
-    return sum(map(size_of, append.entries))
-
-
 class FlushQueue:
     """The appends that are waiting to be written."""
 
-    __slots__ = ("_ahead", "_flush_bytes_max", "_passed", "_queue", "_queued", "_with_small")
+    __slots__ = ("_ahead", "_bytes", "_flush_bytes_max", "_passed", "_queue", "_queued", "_with_small")
 
     def __init__(self, flush_bytes_max: int) -> None:
         self._flush_bytes_max = flush_bytes_max
         self._queue: deque[Waiting] = deque()
+        self._bytes = 0
+        """The size of the payloads in `_queue`."""
         self._ahead: deque[Waiting] = deque()
         """Appends with hard state that skip the queue. An append may skip only if its group has nothing in `_queue`."""
         self._queued: Counter[GroupId] = Counter()
@@ -67,7 +64,8 @@ class FlushQueue:
         else:
             self._queue.append((append, done))
             self._queued[append.group] += 1
-            if append.entries and _size(append) <= self._flush_bytes_max // SMALL_PER_FLUSH:
+            self._bytes += (size := append.payload_bytes)
+            if append.entries and size <= self._flush_bytes_max // SMALL_PER_FLUSH:
                 self._with_small[append.group] = self._queue[-1]
 
     def take(self) -> list[Waiting]:
@@ -78,19 +76,20 @@ class FlushQueue:
         bytes_max = self._flush_bytes_max // (16 if batch else 1)
         needs_oldest = not batch
         passed, self._passed = self._passed, False
-        if self._with_small and sum(_size(append) for append, _ in self._queue) > bytes_max:
+        if self._with_small and self._bytes > bytes_max:
             batch += self._take_small(bytes_max, with_large=not passed)
             if batch and not passed:
                 self._passed = True
                 return batch
-        size = 0
+        room = bytes_max
         while self._queue:
-            size += _size(self._queue[0][0])
-            if size > bytes_max and not needs_oldest:
+            size = self._queue[0][0].payload_bytes
+            if size > room and not needs_oldest:
                 break
+            room -= size
             needs_oldest = False
             batch.append(self._queue.popleft())
-            self._left_queue(batch[-1])
+            self._left_queue(batch[-1], size)
         return batch
 
     def _take_small(self, bytes_max: int, *, with_large: bool) -> list[Waiting]:
@@ -104,19 +103,20 @@ class FlushQueue:
     def _take_up_to_small(self, append_bytes_max: int, room: int) -> list[Waiting]:
         taken, kept, behind = list[Waiting](), deque[Waiting](), set[GroupId]()
         for waiting in self._queue:
-            group, size = waiting[0].group, _size(waiting[0])
+            group, size = waiting[0].group, waiting[0].payload_bytes
             if group in self._with_small and group not in behind and size <= min(append_bytes_max, room):
                 room -= size
                 taken.append(waiting)
-                self._left_queue(waiting)
+                self._left_queue(waiting, size)
             else:
                 behind.add(group)
                 kept.append(waiting)
         self._queue = kept
         return taken
 
-    def _left_queue(self, waiting: Waiting) -> None:
+    def _left_queue(self, waiting: Waiting, size: int) -> None:
         group = waiting[0].group
+        self._bytes -= size
         self._queued[group] -= 1
         if self._with_small.get(group) is waiting:
             del self._with_small[group]
@@ -131,7 +131,7 @@ class FlushQueue:
                 behind.add(append.group)
                 kept.append(waiting)
             else:
-                self._left_queue(waiting)
+                self._left_queue(waiting, append.payload_bytes)
                 batch.append(waiting)
         self._queue = kept
         return batch
@@ -141,6 +141,7 @@ class FlushQueue:
         for waiting in reversed(batch):
             self._queue.appendleft(waiting)
             self._queued[waiting[0].group] += 1
+            self._bytes += waiting[0].payload_bytes
 
 
 class DeferredSync:
@@ -165,7 +166,7 @@ class DeferredSync:
         follow = [self._only_entries(append) for append in appends]
         if not all(follow):
             return False
-        self.bytes += sum(size_of(entry) for append in appends for entry in append.entries)
+        self.bytes += sum(append.payload_bytes for append in appends)
         return True
 
     @property

@@ -15,7 +15,9 @@ from __future__ import annotations
 import queue
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Entry, GroupId
@@ -80,7 +82,7 @@ class ThreadLogWriter:
         self._retry_s = 0.0
         self._arrived = False
         """Whether an append has been queued since the last attempt to flush."""
-        self._releases: list[_Release] = []
+        self._releases: deque[_Release] = deque()
         self._closing = False
         self._failed = False
         self._deferred_sync = deferred_sync
@@ -130,8 +132,8 @@ class ThreadLogWriter:
 
     def _run(self) -> None:
         try:
-            while self._turn():
-                pass
+            while self._wait():
+                self._flush()
             self._prepare.set()
             self._spares.join()
             self._wal.close()
@@ -141,34 +143,49 @@ class ThreadLogWriter:
                 self._note_failure()
             self._fatal(error)
 
-    def _turn(self) -> bool:
-        """Wait for work and perform one flush. Return False if the writer is closed."""
-        if not self._wait():
-            return False
+    def _flush(self) -> None:
         everything = not self._turned_away or time.monotonic() >= self._retry_s
         batch = self._queue.take() if everything else self._queue.take_for_reserve()
         self._arrived = False
-        releases, self._releases = self._releases, []
         if batch:
-            written = self._write(batch, everything=everything)
-            if written:
-                self._persist(written)
-        if self._overdue():
+            self._write(batch, everything=everything)
+        if self._deferred_sync is not None and self._overdue():
             self._sync()
-        for release in releases:
+        while self._releases:
+            release = self._releases.popleft()
             self._wal.release(release.group, release.below_index)
         if self._wal.unprepared:
             self._prepare.set()
-        return True
 
-    def _persist(self, written: list[Waiting]) -> None:
+    def _write(self, batch: list[Waiting], *, everything: bool) -> None:
+        """Write the batch, sync it and report it. On a full disk, only appends without commands are written."""
+        appends, dones = zip(*batch, strict=True)
+        try:
+            self._wal.write(appends)
+        except StorageFull:
+            self._queue.put_back(batch)
+            self._turned_away = True
+            if everything:
+                self._retry_s = time.monotonic() + self._full_retry_s
+                if batch := self._queue.take_for_reserve():
+                    self._write(batch, everything=False)
+            return
+        if everything:
+            self._turned_away = False
+        self._persist(appends, dones)
+
+    def _persist(self, appends: Sequence[GroupAppend], dones: Sequence[Callable[[], None]]) -> None:
         """Sync the written appends and report them. If the sync may be deferred, schedule it and report them now."""
         deferred = self._deferred_sync
-        if deferred is None or not deferred.may_follow([append for append, _ in written]):
+        if deferred is None or not deferred.may_follow(appends):
             self._sync()
         elif self._sync_at_s is None:
             self._sync_at_s = time.monotonic() + deferred.ms_max / 1000
-        self._report([done for _, done in written])
+        try:
+            self._post(partial(_call_each, dones))
+        except RuntimeError:
+            if not self._closing:  # The event loop is closed, which is expected only during shutdown.
+                raise
 
     def _sync(self) -> None:
         self._wal.sync()
@@ -186,43 +203,41 @@ class ThreadLogWriter:
     def _wait(self) -> bool:
         """Wait until there is work to do. Return False if the writer is closed."""
         quiet = False
-        while True:
-            self._take_in()
-            if self._due():
-                return True
-            if self._closing:
+        if not self._inbox.empty():
+            self._take_in(0)
+        while not self._due():
+            if self._closing and self._inbox.empty():
                 return False
             if self._sync_at_s is not None:
-                self._take_in(max(0.0, self._sync_at_s - time.monotonic()), wait=True)
+                self._take_in(max(0.0, self._sync_at_s - time.monotonic()))
                 continue
             # The log also makes writes of its own, and one of those may have failed on a full disk. If no append
             # arrives, only `LogStore.idle` retries that write. So keep calling `idle` while the disk is full.
             full = self._wal.full
             timeout_s = self._full_retry_s if self._turned_away or (quiet and full) else None if quiet else self._idle_s
-            if not self._take_in(timeout_s, wait=True) and (full or not quiet):
+            if not self._take_in(timeout_s) and (full or not quiet):
                 quiet = True
                 self._wal.idle()
                 # Check for free space even though nothing is waiting to be written.
                 if self._wal.unprepared or self._wal.full:
                     self._prepare.set()
+        return True
 
-    def _take_in(self, timeout_s: float | None = None, *, wait: bool = False) -> bool:
-        """Move all requests from the inbox to the queue, and return whether there were any.
-
-        If `wait` is set, first wait up to `timeout_s` for a request.
-        """
-        came = False
+    def _take_in(self, timeout_s: float | None) -> bool:
+        """Wait up to `timeout_s` for requests, move them all out of the inbox, and return whether there were any."""
         try:
-            while True:
-                one = self._inbox.get(wait, timeout_s)
-                wait, came = False, True
-                if isinstance(one, _Release):
-                    self._releases.append(one)
-                elif one is not None:
-                    self._queue.put(*one)
-                    self._arrived = True
+            request = self._inbox.get(timeout=timeout_s)
         except queue.Empty:
-            return came
+            return False
+        while True:
+            if isinstance(request, _Release):
+                self._releases.append(request)
+            elif request is not None:
+                self._queue.put(*request)
+                self._arrived = True
+            if self._inbox.empty():
+                return True
+            request = self._inbox.get()
 
     def _due(self) -> bool:
         """Return whether to flush now.
@@ -230,39 +245,9 @@ class ThreadLogWriter:
         Appends that failed on a full disk are not retried before `_retry_s`. New appends are tried immediately, because
         they may fit into the reserved space.
         """
-        if self._overdue():
+        if self._arrived or self._releases or (self._deferred_sync is not None and self._overdue()):
             return True
-        if self._turned_away and not self._releases and not self._arrived:
-            return time.monotonic() >= self._retry_s
-        return bool(len(self._queue) or self._releases)
-
-    def _write(self, batch: list[Waiting], *, everything: bool) -> list[Waiting]:
-        """Write the batch, and return the appends that were written.
-
-        On a full disk, only appends without commands are written.
-        """
-        try:
-            self._wal.write([append for append, _ in batch])
-            self._turned_away = self._turned_away and not everything
-            return batch
-        except StorageFull:
-            self._queue.put_back(batch)
-            self._turned_away = True
-            if everything:
-                self._retry_s = time.monotonic() + self._full_retry_s
-            batch = self._queue.take_for_reserve() if everything else []
-            return self._write(batch, everything=False) if batch else []
-
-    def _report(self, dones: list[Callable[[], None]]) -> None:
-        def run() -> None:
-            for done in dones:
-                done()
-
-        try:
-            self._post(run)
-        except RuntimeError:
-            if not self._closing:  # The event loop is closed, which is expected only during shutdown.
-                raise
+        return time.monotonic() >= self._retry_s if self._turned_away else len(self._queue) > 0
 
     def _keep_spares(self) -> None:
         while True:
@@ -275,3 +260,8 @@ class ThreadLogWriter:
             except BaseException as error:
                 self._fatal(error)
                 return
+
+
+def _call_each(dones: Sequence[Callable[[], None]]) -> None:
+    for done in dones:
+        done()

@@ -18,7 +18,8 @@ Invariants:
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
+from operator import attrgetter
 
 from paramserver.consensus.core.checksum import changed, crc32c
 from paramserver.consensus.core.dataclass import dataclass
@@ -31,18 +32,19 @@ from paramserver.consensus.storage.wal.records import (
     Kind,
     Record,
     decode_header,
-    encode_header,
+    encode_records,
     find_headers,
     payload_of,
 )
 
 ALIGN_BYTES = 4096
-JOIN_BYTES_MAX = 16 << 10
-"""Payloads up to this size are copied into one buffer with their headers. Larger ones are written without copying."""
 # The fields are last durable batch, batch length, the INDEX record's offset in the batch, record count and a zero.
 BATCH_BODY = struct.Struct("<QQQII")
 INDEX_BODY = struct.Struct("<QQII")  # The fields are last durable batch, batch length, record count and row count.
 ROW = struct.Struct("<IBBHQQQQQ")  # The fields are those of `Row`, with a zero after `detail`.
+RECORDS_AT = HEADER_BYTES + BATCH_BODY.size
+"""The offset in a batch at which the BATCH record ends."""
+_payload = attrgetter("payload")
 
 
 class BadBatch(Exception):
@@ -69,10 +71,15 @@ class Row:
 
 @dataclass(frozen=True, slots=True)
 class PendingBatch:
-    """The records of a batch that is not yet written. `length` is the size of the batch in bytes, including padding."""
+    """The records of a batch that is not yet written.
 
-    records: tuple[Record, ...]
+    The offsets of `rows` and `index_at`, the place of the INDEX record, count from the start of the batch. `length` is
+    the size of the batch in bytes, including padding.
+    """
+
+    records: Sequence[Record]
     rows: tuple[Row, ...]
+    index_at: int
     length: int
 
 
@@ -122,70 +129,41 @@ def rows_of(records: Sequence[Record | Header], lengths: Iterable[int], offset: 
     return tuple(rows)
 
 
-def payload_offsets(records: Sequence[Record], offset: int) -> Iterator[int]:
-    """Yield the segment offset of each record's payload, for a batch that starts at `offset`."""
-    at = offset + HEADER_BYTES + BATCH_BODY.size
-    for record in records:
-        at += HEADER_BYTES
-        yield at
-        at += len(record.payload)
+def pending_batch(records: Sequence[Record]) -> PendingBatch:
+    rows = rows_of(records, map(len, map(_payload, records)), RECORDS_AT)
+    index_at = rows[-1].offset + rows[-1].length if rows else RECORDS_AT
+    length = index_at + HEADER_BYTES + INDEX_BODY.size + ROW.size * len(rows)
+    return PendingBatch(records, rows, index_at, aligned(length))
 
 
-def plan_batch(records: Sequence[Record]) -> PendingBatch:
-    lengths = [len(record.payload) for record in records]
-    rows = rows_of(records, lengths, HEADER_BYTES + BATCH_BODY.size)
-    body = HEADER_BYTES * len(lengths) + sum(lengths)
-    framing = HEADER_BYTES + BATCH_BODY.size + HEADER_BYTES + INDEX_BODY.size + ROW.size * len(rows)
-    return PendingBatch(tuple(records), rows, aligned(body + framing))
-
-
-def encode_batch(plan: PendingBatch, *, segment: int, offset: int, batch: int, durable: int) -> list[Payload]:
+def encode_batch(pending: PendingBatch, *, segment: int, offset: int, batch: int, durable: int) -> list[Payload]:
     """Encode the batch as a list of buffers for one vectored write.
 
     Each payload keeps the CRC that it arrived with. That CRC is verified here and never replaced (W1
     verifiable-records). Raises `InvariantViolated` if a payload does not match its CRC.
     """
-    body = sum(HEADER_BYTES + len(record.payload) for record in plan.records)
-    index_at = HEADER_BYTES + BATCH_BODY.size + body
-    length = index_at + HEADER_BYTES + INDEX_BODY.size + ROW.size * len(plan.rows)
-    opening = BATCH_BODY.pack(durable, length, index_at, len(plan.records), 0)
-    closing = [INDEX_BODY.pack(durable, length, len(plan.records), len(plan.rows))]
-    for row in plan.rows:
-        places = (row.first, row.last, row.term, offset + row.offset, row.length)
-        closing.append(ROW.pack(row.group, row.kind, row.detail, 0, *places))
-    index = b"".join(closing)
-    framed = [
-        Record(kind=Kind.BATCH, payload=opening, crc=crc32c(opening)),
-        *plan.records,
-        Record(kind=Kind.INDEX, payload=index, crc=crc32c(index)),
-    ]
-    buffers: list[Payload] = []
-    small: list[Payload] = []
-    at = offset
-    for record in framed:
-        check_record(record)
-        payload = record.payload
-        size = len(payload)
-        small.append(encode_header(record, segment=segment, offset=at, batch=batch))
-        at += HEADER_BYTES + size
-        if size <= JOIN_BYTES_MAX:
-            small.append(payload)
-        else:
-            buffers += [b"".join(small), payload]
-            small = []
-    small.append(bytes(plan.length - (at - offset)))
-    return [*buffers, b"".join(small)]
-
-
-def check_record(record: Record) -> None:
-    payload = record.payload
-    if len(payload) > PAYLOAD_BYTES_MAX:
-        raise InvariantViolated(f"a record of {len(payload)} bytes exceeds the format's limit of {PAYLOAD_BYTES_MAX}")
-    if changed(payload, record.crc):
-        raise InvariantViolated(
-            f"payload of group {record.group} index {record.index} does not match its CRC {record.crc:#010x}: "
-            "changed in memory since it was encoded"
+    for record in pending.records:
+        if (size := len(record.payload)) > PAYLOAD_BYTES_MAX:
+            raise InvariantViolated(f"a record of {size} bytes exceeds the format's limit of {PAYLOAD_BYTES_MAX}")
+        if changed(record.payload, record.crc):
+            raise InvariantViolated(
+                f"payload of group {record.group} index {record.index} does not match its CRC {record.crc:#010x}: "
+                "changed in memory since it was encoded"
+            )
+    rows = bytearray()
+    for row in pending.rows:
+        rows += ROW.pack(
+            row.group, row.kind, row.detail, 0, row.first, row.last, row.term, offset + row.offset, row.length
         )
+    length = pending.index_at + HEADER_BYTES + INDEX_BODY.size + len(rows)
+    opening = BATCH_BODY.pack(durable, length, pending.index_at, len(pending.records), 0)
+    index = INDEX_BODY.pack(durable, length, len(pending.records), len(pending.rows)) + rows
+    framed = [
+        Record(Kind.BATCH, payload=opening, crc=crc32c(opening)),
+        *pending.records,
+        Record(Kind.INDEX, payload=index, crc=crc32c(index)),
+    ]
+    return encode_records(framed, segment=segment, offset=offset, batch=batch, padding=pending.length - length)
 
 
 def read_batch(data: bytes, offset: int, segment: int, expected: int | None) -> VerifiedBatch:

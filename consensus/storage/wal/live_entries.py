@@ -31,7 +31,7 @@ from paramserver.consensus.storage.wal.tables import NO_MARKS, GroupRow, Mark
 _first = attrgetter("first")
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class EntryRun:
     """The entries from `first` to `last` inclusive, which share one term and one segment.
 
@@ -88,29 +88,32 @@ class LiveLog:
 
         Raises `InvariantViolated` if they would leave a gap or overlap the snapshot.
         """
-        if first > self.last_index + 1:
-            raise InvariantViolated(f"group {self.group}: entry {first} after {self.last_index} leaves a gap")
+        if first > (last_index := self.last_index) + 1:
+            raise InvariantViolated(f"group {self.group}: entry {first} after {last_index} leaves a gap")
         if self.snapshot is not None and first <= self.snapshot.index:
             raise InvariantViolated(
                 f"group {self.group}: entry {first} is already covered by snapshot {self.snapshot.index}"
             )
+        if first <= last_index:
+            self._truncate(first)
+        self.extend(first, last, term, segment, size_bytes, offsets)
+
+    def _truncate(self, first: int) -> None:
+        """Drop the entries from index `first` onwards."""
         if self.runs:
             del self.offsets[max(0, first - self.runs[0].first) :]
         while self.runs and self.runs[-1].last >= first:
             run = self.runs.pop()
             if run.first < first:
                 self.runs.append(run.cut(run.first, first - 1))
-        self.extend(first, last, term, segment, size_bytes, offsets)
 
     def extend(self, first: int, last: int, term: int, segment: int, size_bytes: int, offsets: Iterable[int]) -> None:
         """Add the entries from `first` to `last` inclusive, which must directly follow the existing entries."""
         self.offsets.extend(offsets)
-        self._extend(first, last, term, segment, size_bytes)
-
-    def _extend(self, first: int, last: int, term: int, segment: int, size_bytes: int) -> None:
         run = self.runs[-1] if self.runs else None
         if run is not None and (run.last + 1, run.term, run.segment) == (first, term, segment):
-            self.runs[-1] = EntryRun(run.first, last, term, segment, run.size_bytes + size_bytes)
+            run.last = last
+            run.size_bytes += size_bytes
         else:
             self.runs.append(EntryRun(first, last, term, segment, size_bytes))
 
@@ -128,7 +131,7 @@ class LiveLog:
                 continue
             if run.first < index:
                 self.runs.append(run.cut(run.first, index - 1))
-            self._extend(index, index, run.term, segment, size_bytes)
+            self.extend(index, index, run.term, segment, size_bytes, offsets=())
             if index < run.last:
                 self.runs.append(run.cut(index + 1, run.last))
 

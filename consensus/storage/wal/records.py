@@ -14,7 +14,7 @@ intact, but was checksummed for (3, 4096). The reader checks it against (9, 4096
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from enum import IntEnum
 
 from paramserver.consensus.core.checksum import crc32c
@@ -34,6 +34,8 @@ _PLACED = struct.Struct("<QQ4sBBBBIIQQQQQI")
 _PLACE_AT = 32
 _CRC = struct.Struct("<I")
 PAYLOAD_BYTES_MAX = 2**32 - 1
+JOIN_BYTES_MAX = 16 << 10
+"""Payloads up to this size are copied into one buffer with their headers."""
 
 
 class Kind(IntEnum):
@@ -113,12 +115,33 @@ def in_place(data: bytes, offset: int, segment: int, *, base: int = 0) -> bool:
     return data[at : at + _PLACE.size] == _PLACE.pack(segment, offset)
 
 
-def encode_header(record: Record, *, segment: int, offset: int, batch: int) -> bytes:
-    opening = (MAGIC, FORMAT_VERSION, record.kind, record.detail, 0, record.group, len(record.payload))
-    ending = (record.term, record.index, segment, offset, batch, record.crc)
-    # Prepending the location is equivalent to seeding the CRC with it, and needs only one CRC call.
-    placed = _PLACED.pack(segment, offset, *opening, *ending)
-    return placed[_PLACE.size :] + _CRC.pack(crc32c(placed))
+def encode_records(records: Sequence[Record], *, segment: int, offset: int, batch: int, padding: int) -> list[Payload]:
+    """Encode consecutive records from `offset`, followed by `padding` zeros, as buffers for one vectored write."""
+    buffers: list[Payload] = []
+    joined = bytearray()
+    for record in records:
+        payload = record.payload
+        opening = (MAGIC, FORMAT_VERSION, record.kind, record.detail, 0, record.group, len(payload))
+        # Prepending the location is equivalent to seeding the CRC with it, and needs only one CRC call.
+        placed = _PLACED.pack(segment, offset, *opening, record.term, record.index, segment, offset, batch, record.crc)
+        joined += placed[_PLACE.size :] + _CRC.pack(crc32c(placed))
+        if len(payload) <= JOIN_BYTES_MAX:
+            joined += payload
+        else:
+            buffers += memoryview(joined), payload
+            joined = bytearray()
+        offset += HEADER_BYTES + len(payload)
+    joined += bytes(padding)
+    return [*buffers, memoryview(joined)]
+
+
+def payload_offsets(records: Sequence[Record], offset: int) -> list[int]:
+    """Return the offset of each payload, for consecutive records from `offset`."""
+    offsets = []
+    for record in records:
+        offsets.append(offset + HEADER_BYTES)
+        offset += HEADER_BYTES + len(record.payload)
+    return offsets
 
 
 def decode_header(data: bytes, offset: int, segment: int, *, base: int = 0) -> Header | None:

@@ -70,13 +70,14 @@ class SegmentRewriter:
         self._segment_bytes = segment_bytes
         self._lock = threading.Lock()
         self._wanted: RewriteCandidate | None = None
-        self._gathered: LiveRecords | None = None
+        self.gathered: LiveRecords | None = None
+        """The entries that `take` will return."""
         self._left_alone: set[int] = set()
 
     @property
     def segment(self) -> int:
         """The number of the segment being rewritten, or 0 if there is none. That segment must not be recycled."""
-        wanted, gathered = self._wanted, self._gathered
+        wanted, gathered = self._wanted, self.gathered
         return wanted.segment if wanted is not None else gathered.segment if gathered is not None else 0
 
     @property
@@ -113,7 +114,7 @@ class SegmentRewriter:
             return
         gathered = self._read(wanted)
         with self._lock:
-            self._wanted, self._gathered = None, gathered
+            self._wanted, self.gathered = None, gathered
 
     def _read(self, wanted: RewriteCandidate) -> LiveRecords | None:
         """Read only the regions that contain live entries. Return None if any entry is unreadable."""
@@ -130,7 +131,7 @@ class SegmentRewriter:
     def take(self) -> LiveRecords | None:
         """Return the entries that `gather` has read, or None if there are none. Each result is returned only once."""
         with self._lock:
-            gathered, self._gathered = self._gathered, None
+            gathered, self.gathered = self.gathered, None
             return gathered
 
 

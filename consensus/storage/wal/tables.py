@@ -132,10 +132,9 @@ def encode_hard_state(state: HardState) -> bytes:
 
 
 def decode_hard_state(data: Payload) -> HardState:
-    reader = _Reader(data)
-    state = HardState(*reader.take(_HARD_STATE))
-    reader.end()
-    return state
+    if len(data) != _HARD_STATE.size:
+        raise ValueError(f"a hard state of {len(data)} bytes, expected {_HARD_STATE.size}")
+    return HardState(*_HARD_STATE.unpack(data))
 
 
 def encode_meta(meta: SnapshotMeta) -> bytes:

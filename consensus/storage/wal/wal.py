@@ -25,9 +25,9 @@ from __future__ import annotations
 
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
-from itertools import islice
+from operator import attrgetter
 
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.dataclass import dataclass
@@ -37,12 +37,12 @@ from paramserver.consensus.storage.errors import IdentityMismatch, StorageFailed
 from paramserver.consensus.storage.interface import FileSystem, GroupAppend, Identity, RecoveredGroup, Recovery
 from paramserver.consensus.storage.options import WalOptions
 from paramserver.consensus.storage.patience import patient
-from paramserver.consensus.storage.wal.append import entry_record, plan_head, records_of, split
-from paramserver.consensus.storage.wal.batches import PendingBatch, encode_batch, payload_offsets, plan_batch
+from paramserver.consensus.storage.wal.append import entry_record, pending_head, records_of, split
+from paramserver.consensus.storage.wal.batches import RECORDS_AT, PendingBatch, encode_batch, pending_batch
 from paramserver.consensus.storage.wal.entry_reader import EntryReader, Place
 from paramserver.consensus.storage.wal.live_entries import LiveLog
 from paramserver.consensus.storage.wal.opening import entries_to_open, live_log
-from paramserver.consensus.storage.wal.records import HEADER_BYTES, Kind, Record
+from paramserver.consensus.storage.wal.records import HEADER_BYTES, Kind, Record, payload_offsets
 from paramserver.consensus.storage.wal.recovery import CountRead, Recovered, read_log, uncounted
 from paramserver.consensus.storage.wal.rewrite import SegmentRewriter
 from paramserver.consensus.storage.wal.segments import NO_SPACE, Prepared, SegmentPool
@@ -63,6 +63,7 @@ HEAD_GROWTH_BYTES = 80
 
 It excludes a group's snapshot metadata and creation record.
 """
+_fits_reserve, _kind = attrgetter("fits_reserve"), attrgetter("kind")
 
 
 @dataclass(slots=True)
@@ -72,14 +73,6 @@ class _Active:
     prepared: Prepared
     first_batch: int
     end: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class _Encoded:
-    """An encoded batch that has not yet been written to the active segment."""
-
-    plan: PendingBatch
-    buffers: list[Payload]
 
 
 class Wal:
@@ -118,13 +111,13 @@ class Wal:
         self._failed = ""
         self._room = 0
         """The number of bytes in the active segment that are still available for commands (normal entries)."""
-        self._encoded: _Encoded | None = None
-        self._queued: deque[PendingBatch | Prepared] = deque()
-        """The batches to write after `_encoded`. A `Prepared` item means switching to that segment."""
-        self._blocked = False
-        """Whether writing `_encoded` ran out of space. Until that batch is written, `_groups` includes changes that are
-        not on disk.
+        self._blocked: tuple[PendingBatch, list[Payload]] | None = None
+        """The batch whose write ran out of space, and its encoding.
+
+        Until that batch is written, `_groups` includes changes that are not on disk.
         """
+        self._queued: deque[PendingBatch | Prepared] = deque()
+        """The batches that wait to be written. A `Prepared` item means switching to that segment."""
         self._accepted: list[GroupAppend] = []
         """The appends that were passed to a `write` that became blocked.
 
@@ -208,21 +201,24 @@ class Wal:
     # --- public methods ------------------------------------------------------------------------------------------
 
     def write(self, appends: Sequence[GroupAppend]) -> None:
-        """Write the appends as one batch, or as several if they exceed `flush_bytes_max`. `sync` makes them durable.
+        """Write the appends in one or more batches (see `split`). `sync` makes them durable.
 
         Raises:
             StorageFull: There is no space. Pass the same append objects again later.
             StorageFailed: The write failed.
             InvariantViolated: A group's entries have a gap, or a payload does not match its CRC.
         """
-        self._resume()
+        if self._blocked:
+            self._resume()
         accepted = set(map(id, self._accepted))
-        new = [append for append in appends if id(append) not in accepted]
-        records = [record for append in new for record in records_of(append)]
+        new, records = [], []
+        for append in appends:
+            if id(append) not in accepted:
+                new.append(append)
+                records += records_of(append)
         if records:
-            urgent = all(append.fits_reserve for append in new)
             try:
-                self._write(list(split(records, self._options.flush_bytes_max)), urgent=urgent)
+                self._write(split(records, self._options.flush_bytes_max), urgent=all(map(_fits_reserve, new)))
             except StorageFull:
                 if self._blocked:
                     self._accepted += new
@@ -231,14 +227,16 @@ class Wal:
         if accepted:
             passed = set(map(id, appends))
             self._accepted = [append for append in self._accepted if id(append) not in passed]
-        self._rewrite()
+        if self._rewriter.gathered:
+            self._rewrite()
 
     def sync(self) -> None:
         """Make everything that was written durable. Raises `StorageFailed`."""
         self._usable()
         if self._written != self._durable:
             self._sync()
-        self._retire()
+        if self._retire_due:
+            self._retire()
 
     def release(self, group: GroupId, below_index: int) -> None:
         """Release the group's entries below that index, but only those that a durable snapshot record covers."""
@@ -310,13 +308,13 @@ class Wal:
 
         `prepare` checks for space again.
         """
-        return self._pool.full or self._blocked
+        return self._pool.full or self._blocked is not None
 
     @property
     def exhausted(self) -> bool:
         """Whether the disk is full and the rest of the active segment is needed for entries already accepted."""
         last = self._pool.full and not self._pool.has_spare
-        return self._blocked or (last and self._room < self._options.segment_bytes // 2)
+        return self._blocked is not None or (last and self._room < self._options.segment_bytes // 2)
 
     @property
     def segment_count(self) -> int:
@@ -325,11 +323,8 @@ class Wal:
 
     # --- writing -------------------------------------------------------------------------------------------------
 
-    def _write(self, plans: list[PendingBatch], *, urgent: bool) -> None:
-        active = self._usable()
-        places = self._acquire(active, plans, urgent=urgent)
-        for plan, prepared in zip(plans, places, strict=True):
-            self._queued += (plan,) if prepared is None else (prepared, plan)
+    def _write(self, batches: list[PendingBatch], *, urgent: bool) -> None:
+        self._queued += self._acquire(self._usable(), batches, urgent=urgent)
         self._write_queued()
 
     def _write_queued(self) -> None:
@@ -342,54 +337,54 @@ class Wal:
 
     def _resume(self) -> None:
         """Retry the blocked write, if there is one. Raises `StorageFull` if there is still no space."""
-        if not self._blocked:
+        if self._blocked is None:
             return
         with self._placing:
-            self._put()
+            self._put(self._usable(), *self._blocked)
         self._write_queued()
         self._last_real = self._written
         releases, self._releases = self._releases, {}
         for group, below_index in releases.items():
             self.release(group, below_index)
 
-    def _acquire(self, active: _Active, plans: list[PendingBatch], *, urgent: bool) -> list[Prepared | None]:
-        """Return, for each batch, the new segment that it needs, or None if it fits after the previous batch.
+    def _acquire(self, active: _Active, batches: list[PendingBatch], *, urgent: bool) -> list[PendingBatch | Prepared]:
+        """Return the batches, with a new segment before each batch that does not fit after the previous one.
 
         All files are acquired before the first byte is written, so that a lack of space leaves the log unchanged.
         """
         room = active.prepared.capacity - active.end if urgent or not active.prepared.reserve else 0
-        places: list[Prepared | None] = []
-        for plan in plans:
-            if plan.length <= room:
-                places.append(None)
-                room -= plan.length
+        steps: list[PendingBatch | Prepared] = []
+        for pending in batches:
+            if pending.length <= room:
+                steps.append(pending)
+                room -= pending.length
                 continue
-            head = self._head_bytes_max(plans)
+            head = self._head_bytes_max(batches)
             try:
-                prepared = self._pool.take(head + plan.length, urgent=urgent)
+                prepared = self._pool.take(head + pending.length, urgent=urgent)
             except StorageFailed as error:
                 self._failed = str(error)
                 raise
             except StorageFull:
-                for taken in reversed(places):
-                    if taken is not None:
+                for taken in reversed(steps):
+                    if isinstance(taken, Prepared):
                         self._pool.give_back(taken)
                 raise
-            places.append(prepared)
-            room = prepared.capacity - head - plan.length
-        return places
+            steps += prepared, pending
+            room = prepared.capacity - head - pending.length
+        return steps
 
-    def _head_bytes_max(self, plans: list[PendingBatch]) -> int:
+    def _head_bytes_max(self, batches: list[PendingBatch]) -> int:
         """Return an upper limit on the size of a head, in case a new segment starts while these batches are written.
 
         The limit includes framing and padding.
         """
-        now = plan_head(self._head_record()).length
-        records = [record for plan in plans for record in plan.records]
+        now = pending_head(self._head_record()).length
+        records = [record for pending in batches for record in pending.records]
         in_rows = [len(record.payload) for record in records if record.kind in (Kind.SNAPSHOT, Kind.CREATE)]
         rows = {(record.group, record.kind is Kind.TOMBSTONE) for record in records}
-        growth = HEAD_GROWTH_BYTES * (len(plans) + len(rows)) + sum(in_rows)
-        return now + plan_batch([Record(kind=Kind.HEAD, payload=bytes(2 * growth))]).length
+        growth = HEAD_GROWTH_BYTES * (len(batches) + len(rows)) + sum(in_rows)
+        return now + pending_batch([Record(kind=Kind.HEAD, payload=bytes(2 * growth))]).length
 
     def _rotate(self, prepared: Prepared) -> None:
         """Switch to a new segment. The old segment is synced first, so that a head lists only durable segments."""
@@ -401,125 +396,103 @@ class Wal:
         )
         self._capacities[active.prepared.number] = active.prepared.capacity
         self._pool.fills = active.end < (self._written + 1 - active.first_batch) * self._options.large_batch_bytes
-        self._io("closing a segment", active.prepared.file.close)
+        try:
+            active.prepared.file.close()
+        except OSError as error:
+            raise self._failure("closing a segment", error) from error
         self._active = _Active(prepared, self._written + 1)
         self._retire_due = True
-        self._append(plan_head(self._head_record()))
+        self._append(pending_head(self._head_record()))
 
-    def _append(self, plan: PendingBatch) -> None:
+    def _append(self, pending: PendingBatch) -> None:
         """Write one batch to the end of the active segment."""
-        with self._placing:
-            self._append_placing(plan)
-
-    def _append_placing(self, plan: PendingBatch) -> None:
         active = self._usable()
         prepared = active.prepared
-        try:
-            noted = None if _only_copies(plan) else self._track_all(plan, prepared.number, active.end)
-            if noted is not None:
-                plan = plan_batch(noted)
-            buffers = encode_batch(
-                plan, segment=prepared.number, offset=active.end, batch=self._written + 1, durable=self._durable
-            )
-            if active.end + plan.length > prepared.capacity:
-                raise InvariantViolated(f"batch of {plan.length} bytes at {active.end} of {prepared.capacity}")
-        except InvariantViolated as error:
-            self._failed = str(error)
-            raise
-        self._encoded = _Encoded(plan, buffers)
-        self._put()
+        with self._placing:
+            try:
+                pending = self._track_batch(pending, prepared.number, active.end)
+                buffers = encode_batch(
+                    pending, segment=prepared.number, offset=active.end, batch=self._written + 1, durable=self._durable
+                )
+                if active.end + pending.length > prepared.capacity:
+                    raise InvariantViolated(f"batch of {pending.length} bytes at {active.end} of {prepared.capacity}")
+            except InvariantViolated as error:
+                self._failed = str(error)
+                raise
+            self._put(active, pending, buffers)
 
-    def _put(self) -> None:
-        """Write the encoded batch.
+    def _put(self, active: _Active, pending: PendingBatch, buffers: list[Payload]) -> None:
+        """Write an encoded batch.
 
         If the write runs out of space, delete unused files and retry. Raises `StorageFull` if no more files can be
         deleted.
         """
-        active, encoded = self._usable(), self._encoded
-        assert encoded is not None
-        prepared, plan = active.prepared, encoded.plan
-
-        def write() -> None:
-            try:
-                prepared.file.pwrite(encoded.buffers, active.end)
-            except OSError as error:
-                if error.errno not in NO_SPACE:
-                    raise
-                raise StorageFull(f"no space to write the log in {self._directory}: {error}") from error
-
+        prepared = active.prepared
         while True:
             try:
-                self._io("writing the log", write)
+                prepared.file.pwrite(buffers, active.end)
                 break
-            except StorageFull:
-                self._blocked = True
+            except OSError as error:
+                if error.errno not in NO_SPACE:
+                    raise self._failure("writing the log", error) from error
+                self._blocked = pending, buffers
                 if not self._pool.free_space():
-                    raise
-        # Another thread may read an entry at any time, so update a copied entry's location only once the copy is
-        # written.
-        if _only_copies(plan):
-            self._track_all(plan, prepared.number, active.end)
-        self._encoded, self._blocked = None, False
-        active.end += plan.length
-        self._room = 0 if prepared.reserve else prepared.capacity - active.end
+                    raise StorageFull(f"no space to write the log in {self._directory}: {error}") from error
+        self._blocked = None
+        if Kind.COPY in map(_kind, pending.rows):
+            self._track_copies(pending, prepared.number, active.end)
+        active.end += pending.length
         room = prepared.capacity - active.end
-        self.space.takes_urgent = self._pool.has_reserve or room > self._options.reserve_bytes // 2
-        if plan.length >= self._options.large_batch_bytes:
+        self._room = 0 if prepared.reserve else room
+        self.space.takes_urgent = room > self._options.reserve_bytes // 2 or self._pool.has_reserve
+        if pending.length >= self._options.large_batch_bytes:
             self._pool.fills = False
         self._written += 1
         self._covered = self._durable
 
-    def _track_all(self, plan: PendingBatch, segment: int, offset: int) -> list[Record] | None:
-        """Apply the records of a batch to the in-memory state of their groups.
-
-        Returns the updated list of records if `_track` changed any of them, and otherwise None.
-        """
-        noted: list[Record] | None = None
-        places = payload_offsets(plan.records, offset)
-        position = 0
-        for row in plan.rows:
-            count = row.last - row.first + 1
-            offsets = list(islice(places, count))
+    def _track_batch(self, pending: PendingBatch, segment: int, offset: int) -> PendingBatch:
+        """Apply the records of a batch at `offset` to the state of their groups, and return the batch to write."""
+        records, position = pending.records, 0
+        for row in pending.rows:
+            end = position + row.last - row.first + 1
             if row.kind is Kind.ENTRY:
+                offsets = payload_offsets(records[position:end], offset + row.offset)
                 self._group(row.group).append(row.first, row.last, row.term, segment, row.length, offsets)
-            elif row.kind is Kind.COPY:
-                group = self._group(row.group)
-                for record, at in zip(plan.records[position : position + count], offsets, strict=True):
-                    group.move(record.index, segment, HEADER_BYTES + len(record.payload), at)
-            elif row.kind is not Kind.HEAD:
-                record = plan.records[position]
-                after = self._track(record)
-                if after is not record:
-                    noted = list(plan.records) if noted is None else noted
-                    noted[position] = after
-            position += count
-        return noted
+            elif row.kind is not Kind.COPY and row.kind is not Kind.HEAD:
+                record = self._track(records[position])
+                if record is not records[position]:
+                    records = [*records[:position], record, *records[end:]]
+            position = end
+        return pending if records is pending.records else pending_batch(records)
+
+    def _track_copies(self, pending: PendingBatch, segment: int, offset: int) -> None:
+        """Move the entries that a batch has copied. Other threads read entries, so the batch must be written first."""
+        for record, at in zip(pending.records, payload_offsets(pending.records, offset + RECORDS_AT), strict=True):
+            if record.kind is Kind.COPY:
+                self._group(record.group).move(record.index, segment, HEADER_BYTES + len(record.payload), at)
 
     def _group(self, number: GroupId) -> LiveLog:
-        return self._groups.setdefault(number, LiveLog(number))
+        return self._groups.get(number) or self._groups.setdefault(number, LiveLog(number))
 
     def _track(self, record: Record) -> Record:
         """Apply a record other than an entry to the in-memory state, and return the record to write.
 
         For a SNAPSHOT record, this sets `detail` to whether the log contains the snapshot's last entry.
         """
-        if record.kind is Kind.TOMBSTONE:
+        if record.kind is Kind.HARD_STATE:
+            self._group(record.group).hard_state = decode_hard_state(record.payload)
+        elif record.kind is Kind.SNAPSHOT:
+            self._new_snapshots.add(record.group)
+            return replace(record, detail=int(self._group(record.group).install(decode_meta(record.payload))))
+        elif record.kind is Kind.MARK:
+            self._group(record.group).mark(Mark(record.detail))
+            self._retire_due = True
+        elif record.kind is Kind.CREATE:
+            self._create(record)
+        elif record.kind is Kind.TOMBSTONE:
             self._delete(record.group, record.index)
             self._tombstones.add((record.group, record.index))
             self._retire_due = True
-            return record
-        if record.kind is Kind.CREATE:
-            self._create(record)
-            return record
-        group = self._group(record.group)
-        if record.kind is Kind.MARK:
-            group.mark(Mark(record.detail))
-            self._retire_due = True
-        elif record.kind is Kind.HARD_STATE:
-            group.hard_state = decode_hard_state(record.payload)
-        elif record.kind is Kind.SNAPSHOT:
-            self._new_snapshots.add(record.group)
-            return replace(record, detail=int(group.install(decode_meta(record.payload))))
         return record
 
     def _delete(self, group: GroupId, replica: ReplicaId) -> None:
@@ -558,7 +531,10 @@ class Wal:
 
         After a failed sync, the kernel discards the dirty pages. A second sync would succeed without writing them.
         """
-        self._io("syncing the log", self._usable().prepared.file.datasync)
+        try:
+            self._usable().prepared.file.datasync()
+        except OSError as error:
+            raise self._failure("syncing the log", error) from error
 
     def _write_durability_marker(self) -> None:
         """Write an empty batch, which records that the last non-empty batch is durable.
@@ -571,7 +547,7 @@ class Wal:
         if self._blocked or self._last_real <= self._covered or self._usable().prepared.reserve:
             return
         try:
-            self._write([plan_batch([])], urgent=True)
+            self._write([pending_batch([])], urgent=True)
         except StorageFull:
             return
         self._sync()
@@ -612,8 +588,8 @@ class Wal:
         if not copies:
             return
         try:
-            for plan in split(copies, self._options.flush_bytes_max):
-                self._write([plan], urgent=False)
+            for pending in split(copies, self._options.flush_bytes_max):
+                self._write([pending], urgent=False)
                 self._last_real = self._written
         except StorageFull:
             return
@@ -654,7 +630,7 @@ class Wal:
         copied = {(record.group, record.index) for record in copies}
         for number, group in recovered.groups.items():
             self._groups[number] = live_log(group, copied, self._pool.next_number)
-        needed = plan_head(self._head_record(), copies).length
+        needed = pending_head(self._head_record(), copies).length
         # Create the reserve file before calling `take`, so that startup can use that file if the disk is full.
         self._pool.prepare()
         # If the log has filled the volume, a new segment could take the space that the snapshots need to free it.
@@ -664,7 +640,7 @@ class Wal:
         for number, group in recovered.groups.items():
             self._groups[number] = live_log(group, copied, prepared.number)
         self._active = _Active(prepared, self._written + 1)
-        self._append(plan_head(self._head_record(), copies))
+        self._append(pending_head(self._head_record(), copies))
         self._last_real = self._written
         self._sync()
         self._retire()
@@ -688,14 +664,7 @@ class Wal:
             raise StorageFailed(f"the log in {self._directory} no longer accepts writes: {self._failed or 'closed'}")
         return self._active
 
-    def _io(self, what: str, call: Callable[[], None]) -> None:
-        """Run an I/O call. After the first error, the log rejects all further calls (bug: sync_retried)."""
-        try:
-            call()
-        except OSError as error:
-            self._failed = f"{what}: {error}"
-            raise StorageFailed(f"{what} in {self._directory}: {error}") from error
-
-
-def _only_copies(plan: PendingBatch) -> bool:
-    return all(row.kind is Kind.COPY for row in plan.rows)
+    def _failure(self, what: str, error: OSError) -> StorageFailed:
+        """Return the exception for an I/O error. From now on, the log rejects all calls (bug: sync_retried)."""
+        self._failed = f"{what}: {error}"
+        return StorageFailed(f"{what} in {self._directory}: {error}")

@@ -192,12 +192,10 @@ def _copies_supersede(patch: pytest.MonkeyPatch) -> None:
 def _partial_write_on_full_disk(patch: pytest.MonkeyPatch) -> None:
     """Bug: a full disk is detected only after part of an append was written."""
 
-    def write(self: Wal, plans: list[object], *, urgent: bool) -> None:
-        for plan in plans:
-            (prepared,) = self._acquire(self._usable(), [plan], urgent=urgent)  # type: ignore[list-item]
-            if prepared is not None:
-                self._rotate(prepared)
-            self._append(plan)  # type: ignore[arg-type]
+    def write(self: Wal, batches: list[object], *, urgent: bool) -> None:
+        for batch in batches:
+            self._queued += self._acquire(self._usable(), [batch], urgent=urgent)  # type: ignore[list-item]
+            self._write_queued()
 
     patch.setattr(Wal, "_write", write)
 

@@ -10,7 +10,13 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.consensus.buffers import LARGE_BYTES, address_of, payload_buffer
+from paramserver.consensus.core.checksum import crc32c
+from paramserver.consensus.core.interface import Entry, EntryKind, HardState
 from paramserver.consensus.storage.direct import SECTOR_BYTES, STAGING_BYTES, DirectFileSystem
+from paramserver.consensus.storage.interface import GroupAppend, Identity
+from paramserver.consensus.storage.options import WalOptions
+from paramserver.consensus.storage.wal.wal import Wal
 from paramserver.server.config import NodeConfig
 from paramserver.server.disk import filesystem_for
 
@@ -22,6 +28,8 @@ class Kernel:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, fails: str = "", error: int = errno.EINVAL) -> None:
         self.writes: list[bool] = []
+        self.memory: list[tuple[int, int]] = []
+        """The address and length of each buffer of a direct write."""
         self._direct = False
         self._fails, self._error, self._real = fails, OSError(error, os.strerror(error)), os.pwritev
         monkeypatch.setattr(fcntl, "fcntl", self._fcntl)
@@ -34,6 +42,7 @@ class Kernel:
 
     def _pwritev(self, descriptor: int, buffers: Sequence[bytes], offset: int) -> int:
         self.writes.append(self._direct)
+        self.memory += [(address_of(buffer), len(buffer)) for buffer in buffers if self._direct and len(buffer)]
         if self._direct and self._fails == "pwritev":
             raise self._error
         return self._real(descriptor, buffers, offset)
@@ -59,6 +68,47 @@ def test_writes_of_any_length_and_offset_are_read_back(tmp_path: Path, seed: int
         assert same
     file.close()
     reader.close()
+
+
+@pytest.mark.parametrize("before", [0, 160, STAGING_BYTES - 1, STAGING_BYTES, STAGING_BYTES + 1])
+@pytest.mark.parametrize("shift", [0, 16])
+def test_large_buffer_is_written_in_place_only_at_its_page_offset(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, before: int, shift: int
+) -> None:
+    """A large buffer follows `before` bytes. The kernel gets only complete pages, and the file has all the bytes."""
+    draw, memory = random.Random(before), memoryview(bytearray(LARGE_BYTES + 2 * SECTOR_BYTES))
+    large = memory[(before + shift - address_of(memory)) % SECTOR_BYTES :][: LARGE_BYTES + 7]
+    large[:] = draw.randbytes(len(large))
+    buffers = [draw.randbytes(before), large, draw.randbytes(-(before + len(large)) % SECTOR_BYTES)]
+    file, kernel = DirectFileSystem().open(f"{tmp_path}/x", create=True), Kernel(monkeypatch)
+    file.pwrite(buffers, 0)
+    file.close()
+    same = (tmp_path / "x").read_bytes() == b"".join(buffers)
+    assert same
+    assert {number % SECTOR_BYTES for piece in kernel.memory for number in piece} == {0}
+    assert any(0 <= address - address_of(large) < len(large) for address, _ in kernel.memory) == (not shift)
+
+
+def test_log_writes_large_payloads_without_copying_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Large entries follow a hard state, a small entry and each other. Each is written in place, and recovered."""
+    draw, identity = random.Random(1), Identity(cluster=bytes(16), node=1, node_uuid=bytes(16))
+    options = WalOptions(segment_bytes=3 << 20, reserve_bytes=1 << 20, recovered_bytes_max=8 << 20)
+    entries = []
+    for index, size in enumerate([LARGE_BYTES, 100, LARGE_BYTES + 1, LARGE_BYTES + 64], start=1):
+        payload = payload_buffer(size, header_bytes=index)[index:]
+        payload[:] = draw.randbytes(size)
+        entries.append(Entry(1, index, EntryKind.NORMAL, payload.toreadonly(), crc32c(payload)))
+    kernel = Kernel(monkeypatch)
+    wal, _ = Wal.open(DirectFileSystem(), str(tmp_path), identity, options)
+    wal.write([GroupAppend(group=1, hard_state=HardState(1), entries=tuple(entries))])
+    wal.close()
+    for entry in entries:
+        start, size = address_of(entry.payload), len(entry.payload)
+        assert size - sum(length for at, length in kernel.memory if 0 <= at - start < size) < 2 * SECTOR_BYTES
+    wal, recovery = Wal.open(DirectFileSystem(), str(tmp_path), identity, options)
+    wal.close()
+    same = recovery.groups[1].entries == tuple(entries)
+    assert same
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,7 @@ from paramserver.consensus.storage.wal.batches import (
     aligned,
     encode_batch,
     gather_evidence,
-    plan_batch,
+    pending_batch,
     read_batch,
 )
 from paramserver.consensus.storage.wal.records import (
@@ -24,7 +24,7 @@ from paramserver.consensus.storage.wal.records import (
     Kind,
     Record,
     decode_header,
-    encode_header,
+    encode_records,
     payload_of,
 )
 from paramserver.consensus.storage.wal.tables import (
@@ -129,8 +129,8 @@ def test_record_header_matches_documented_layout() -> None:
     """An encoded header has 64 bytes, with each field at its documented offset. Both checksums match a reference
     implementation.
     """
-    raw = encode_header(record(7, b"abc"), segment=5, offset=4096, batch=9)
-    assert len(raw) == HEADER_BYTES == 64
+    raw = b"".join(encode_records([record(7, b"abc")], segment=5, offset=4096, batch=9, padding=2))
+    assert (HEADER_BYTES, raw[64:]) == (64, b"abc\0\0")
     assert raw[0:8] == b"PSWL" + bytes([2, 5, 1, 0])
     assert struct.unpack("<II", raw[8:16]) == (1, 3)
     assert struct.unpack("<QQQQQ", raw[16:56]) == (3, 7, 5, 4096, 9)
@@ -142,7 +142,7 @@ def test_record_header_matches_documented_layout() -> None:
 def test_batch_matches_documented_layout() -> None:
     """Three records from two groups are encoded as 4,096 bytes, with the expected header, index and zero padding."""
     records = [record(1, b"a" * 10), record(2, b"b" * 20), record(9, b"", group=2)]
-    raw = b"".join(encode_batch(plan_batch(records), segment=4, offset=8192, batch=6, durable=5))
+    raw = b"".join(encode_batch(pending_batch(records), segment=4, offset=8192, batch=6, durable=5))
     data = bytes(8192) + raw
     assert len(raw) == 4096
     opening = decode_header(data, 8192, 4)
@@ -169,9 +169,9 @@ def test_batch_round_trips(parts: list[tuple[int, int, int]], block: int, number
     """A random batch decodes to the same records. Reading it with a wrong segment or batch number raises BadBatch."""
     records = [record(index, bytes(size), group, term) for index, (group, term, size) in enumerate(parts, 1)]
     offset = block * 4096
-    plan = plan_batch(records)
-    raw = b"".join(encode_batch(plan, segment=3, offset=offset, batch=number, durable=number - 1))
-    assert len(raw) == plan.length == aligned(plan.length)
+    pending = pending_batch(records)
+    raw = b"".join(encode_batch(pending, segment=3, offset=offset, batch=number, durable=number - 1))
+    assert len(raw) == pending.length == aligned(pending.length)
     data = bytes(offset) + raw
     batch = read_batch(data, offset, 3, number)
     assert (batch.number, batch.durable, batch.offset, batch.end) == (number, number - 1, offset, len(data))
@@ -187,7 +187,7 @@ def test_batch_round_trips(parts: list[tuple[int, int, int]], block: int, number
 def test_bit_flip_in_any_byte_of_batch_is_detected() -> None:
     """One bit is flipped in each byte of a two-record batch in turn. Every read raises BadBatch."""
     raw = b"".join(
-        encode_batch(plan_batch([record(1, b"a" * 10), record(2, b"")]), segment=1, offset=0, batch=1, durable=0)
+        encode_batch(pending_batch([record(1, b"a" * 10), record(2, b"")]), segment=1, offset=0, batch=1, durable=0)
     )
     for offset in range(len(raw)):
         data = bytearray(raw)
@@ -199,4 +199,4 @@ def test_bit_flip_in_any_byte_of_batch_is_detected() -> None:
 def test_encoding_rejects_payload_with_wrong_crc() -> None:
     bad = Record(kind=Kind.ENTRY, group=1, term=1, index=1, detail=1, payload=b"abc", crc=5)
     with pytest.raises(InvariantViolated, match="does not match its CRC"):
-        encode_batch(plan_batch([bad]), segment=1, offset=0, batch=1, durable=0)
+        encode_batch(pending_batch([bad]), segment=1, offset=0, batch=1, durable=0)
