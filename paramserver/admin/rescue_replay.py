@@ -12,12 +12,21 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Entry
 from paramserver.model.clocks import Clocks
 from paramserver.server.shard.machine.batches import PushBatch, split_batch
-from paramserver.server.shard.machine.commands import ApplyStaged, Command, EditRows, Edits, SetRate, UpdateBlock
+from paramserver.server.shard.machine.commands import (
+    ApplyStaged,
+    Command,
+    EditRows,
+    Edits,
+    SetRate,
+    UpdateBlock,
+    encode,
+)
 from paramserver.server.shard.machine.errors import MalformedCommand
 from paramserver.server.shard.machine.kinds import decode
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.rank_values import PutState
 from paramserver.server.shard.machine.results import BlockResults, RejectedRows, Updated
+from paramserver.server.shard.machine.runs import split_run
 from paramserver.server.shard.machine.tables.shard import TableShard
 
 
@@ -80,6 +89,10 @@ class ReplayedGroup(ShardMachine):
             return None
         if isinstance(command, PushBatch):
             return self._apply_separately(entry)
+        shard = self.shards.get(command.model)
+        if shard and isinstance(command, UpdateBlock) and len(blocks := split_run(shard.info, command)) > 1:
+            # A limit counts the changes of single blocks, so it can lie within a run.
+            return [self.apply(replace(entry, payload=encode(one))) for one in blocks]
         if self._is_beyond_limit(command):
             return None
         edits_before = self._edits(command.model)
@@ -88,7 +101,7 @@ class ReplayedGroup(ShardMachine):
         if isinstance(command, EditRows) and (edits := self._edits(command.model)).count > edits_before.count:
             changes.append(Edit(command.edit_id, edits.version))
         for one in result.results if isinstance(result, BlockResults) else (result,):
-            if isinstance(one, Updated) and self.shards[one.model].info.create.spec.mode.asynchronous:
+            if isinstance(one, Updated) and self._is_asynchronous(one.model):
                 changes.append(Push(one.block, one.contributors.bit_length() - 1, one.step))
         return result
 
@@ -102,7 +115,7 @@ class ReplayedGroup(ShardMachine):
         for _, bundle in groupby(commands, lambda one: getattr(one[0], "contributors", None)):
             for _, payload in sorted(bundle, key=lambda one: -getattr(one[0], "block", 0)):
                 results.append(self.apply(replace(batch, payload=payload)))
-                if isinstance(results[-1], RejectedRows):
+                if isinstance(results[-1], RejectedRows) and self._is_asynchronous(results[-1].model):
                     break
         return results
 
@@ -113,6 +126,9 @@ class ReplayedGroup(ShardMachine):
         if self.group in limit.changes or any(one.step > limit.step_of(one.rank) for one in shard.values.records):
             return True
         return not limit.clocks and shard.highest_version > limit.step
+
+    def _is_asynchronous(self, model: int) -> bool:
+        return self.shards[model].info.create.spec.mode.asynchronous
 
     def _edits(self, model: int) -> Edits:
         shard = self.shards.get(model)

@@ -14,8 +14,8 @@ its own. The length of the tuple shows which form it has.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
-from itertools import groupby
+from itertools import groupby, pairwise
+from typing import TypeVar
 
 import numpy as np
 
@@ -23,10 +23,12 @@ from paramserver.model import clocks
 from paramserver.model.layout import Layout
 from paramserver.model.plan import StepPlan
 from paramserver.model.spec import STEP_MAX, ModelSpec
-from paramserver.numerics.codecs import Encoded, Values, floats
+from paramserver.numerics.codecs import floats, sliced
 from paramserver.numerics.norms import NO_NORM, clip_divisor, is_norm
 from paramserver.numerics.optimizers.interface import Update
 from paramserver.numerics.optimizers.sgd import Sgd
+
+T = TypeVar("T")
 
 
 def first_scalars(layout: Layout, block: int) -> tuple[float, ...]:
@@ -51,28 +53,24 @@ def update_block(
         norm: The norm of the entire model's mean gradient, which is used for clipping if the plan sets `max_grad_norm`.
             It is negative if no norm is available.
     """
-    positions = layout.tensors_in(block)
-    counts = list(update.scalars[1:])
+    edges, groups = layout.spans_in(block)
     divisor = update.count
     if plan.max_grad_norm is not None and norm >= 0:
         divisor *= clip_divisor(norm, plan.max_grad_norm)
-
-    def treatment(index: int) -> tuple[int, float] | None:
-        return None if absent >> index & 1 else (layout.spec.tensors[positions[index]].group, update.scalars[1 + index])
-
+    counts, stop = list(update.scalars[1:]), 0
+    treatments = list(zip(groups, counts, strict=True))
     # Adjacent tensors with the same parameter group and update count are updated in one call.
-    for alike, run in groupby(range(len(positions)), treatment):
-        indexes = list(run)
-        part = _span(layout, block, indexes)
+    for alike, tensors in groupby(_without_absent(treatments, absent) if absent else treatments):
+        start, stop = stop, stop + len(list(tensors))
+        part = slice(edges[start], edges[stop])
         if alike is None:
             _keep(update, part)
         elif layout.holds_buffers(block):
-            floats(_slice(update.gradient, part), update.out[part])
+            floats(sliced(update.gradient, part), update.out[part])
         else:
             group, updates = alike
             plan.groups[group].update_tensor(_part(update, part, divisor), int(updates))
-            for index in indexes:
-                counts[index] += 1
+            counts[start:stop] = [updates + 1] * (stop - start)
     return norm, *counts
 
 
@@ -81,22 +79,16 @@ def update_ungrouped(layout: Layout, block: int, update: Update, absent: int = 0
     optimizer = layout.spec.optimizer
     if not absent and len(update.scalars) == len(optimizer.scalars):
         return optimizer.update(update)
-    before = scalars_by_tensor(layout, block, update.scalars)
-    after = list(before)
-
-    def treatment(index: int) -> tuple[float, ...] | None:
-        return None if absent >> index & 1 else before[index]
-
-    for scalars, run in groupby(range(len(before)), treatment):
-        indexes = list(run)
-        part = _span(layout, block, indexes)
+    by_tensor = scalars_by_tensor(layout, block, update.scalars)
+    (edges, _), stop = layout.spans_in(block), 0
+    for scalars, tensors in groupby(_without_absent(by_tensor, absent)):
+        start, stop = stop, stop + len(list(tensors))
+        part = slice(edges[start], edges[stop])
         if scalars is None:
             _keep(update, part)
         else:
-            updated = optimizer.update(replace(_part(update, part, update.count), scalars=scalars))
-            for index in indexes:
-                after[index] = updated
-    return joined_scalars(layout, block, after)
+            by_tensor[start:stop] = [optimizer.update(_part(update, part, update.count, scalars))] * (stop - start)
+    return joined_scalars(layout, block, by_tensor)
 
 
 def scalars_by_tensor(layout: Layout, block: int, scalars: tuple[float, ...]) -> list[tuple[float, ...]]:
@@ -134,14 +126,12 @@ def ignores_zeros(spec: ModelSpec) -> bool:
 
 def absent_spans(layout: Layout, block: int, absent: int) -> list[slice]:
     """Return the slices of a block that belong to the tensors in the bit mask `absent`."""
-    return [_span(layout, block, [index]) for index in range(absent.bit_length()) if absent >> index & 1]
+    edges, _ = layout.spans_in(block)
+    return [slice(*span) for index, span in enumerate(pairwise(edges)) if absent >> index & 1]
 
 
-def _span(layout: Layout, block: int, indexes: Sequence[int]) -> slice:
-    """Return the slice of a block that a run of its tensors covers. It may extend past the block's end."""
-    first, positions = layout.block_slice(block).start, layout.tensors_in(block)
-    start, stop = layout.tensor_slice(positions[indexes[0]]).start, layout.tensor_slice(positions[indexes[-1]]).stop
-    return slice(max(start - first, 0), stop - first)
+def _without_absent(by_tensor: Sequence[T], absent: int) -> list[T | None]:
+    return [None if absent >> index & 1 else one for index, one in enumerate(by_tensor)]
 
 
 def _keep(update: Update, part: slice) -> None:
@@ -151,19 +141,16 @@ def _keep(update: Update, part: slice) -> None:
             np.copyto(out[part], slot[part])
 
 
-def _part(update: Update, part: slice, divisor: float) -> Update:
-    slots = tuple(slot[part] for slot in update.slots)
+def _part(update: Update, part: slice, divisor: float, scalars: tuple[float, ...] = ()) -> Update:
+    slots, out = tuple([slot[part] for slot in update.slots]), update.out[part]
     return Update(
         weights=update.weights[part],
-        gradient=_slice(update.gradient, part),
+        gradient=sliced(update.gradient, part),
         count=divisor,
         slots=slots,
-        scalars=(),
+        scalars=scalars,
         learning_rate=update.learning_rate,
-        out=update.out[part],
-        slots_out=slots if update.slots_out is update.slots else tuple(slot[part] for slot in update.slots_out),
+        out=out,
+        slots_out=slots if update.slots_out is update.slots else tuple([slot[part] for slot in update.slots_out]),
+        checksum=update.checksum if out.size == update.out.size else None,
     )
-
-
-def _slice(values: Values, part: slice) -> Values:
-    return Encoded(values.codec, values.shorts[part]) if isinstance(values, Encoded) else values[part]

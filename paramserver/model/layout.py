@@ -38,6 +38,7 @@ class Layout:
         "_cohorts",
         "_offsets",
         "_plan",
+        "_spans",
         "block_elements_full",
         "blocks",
         "elements",
@@ -49,6 +50,7 @@ class Layout:
     def __init__(self, spec: ModelSpec) -> None:
         self.spec = spec
         self._plan: _TensorIndex | None = None
+        self._spans: dict[int, tuple[tuple[int, ...], tuple[int, ...]]] = {}
         self._cohorts = spec.cohorts if spec.tensors else {}
         self._offsets: list[int] = []
         self.elements = 0
@@ -87,6 +89,17 @@ class Layout:
         """Return the indexes in `spec.tensors` of the tensors that overlap the block."""
         place = self.block_slice(block)
         return range(bisect_right(self._offsets, place.start) - 1, bisect_right(self._offsets, place.stop - 1))
+
+    def spans_in(self, block: int) -> tuple[tuple[int, ...], tuple[int, ...]]:
+        """Return the edges of the block's tensors within the block, and the parameter group of each tensor.
+
+        The n-th tensor extends from `edges[n]` to `edges[n + 1]`.
+        """
+        if block not in self._spans:
+            place, positions = self.block_slice(block), self.tensors_in(block)
+            edges = (0, *(self._offsets[at] - place.start for at in positions[1:]), place.stop - place.start)
+            self._spans[block] = edges, tuple(self.spec.tensors[at].group for at in positions)
+        return self._spans[block]
 
     def cohort(self, position: int) -> int:
         """Return the number in `ModelSpec.cohorts` of `spec.tensors[position]`, or 0 if it has none."""

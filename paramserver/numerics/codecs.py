@@ -183,7 +183,7 @@ _COMPILED = frozenset({Codec.FP32, Codec.BF16, Codec.FP16})
 """The codecs that the C extension supports."""
 _NAN = np.frombuffer(b"\x00\x00\xc0\x7f", FLOAT)[0]
 """The only NaN that is ever stored. It is quiet and positive, and has no payload bits."""
-_ITEM_BYTES = {Codec.FP32: FLOAT.itemsize, **dict.fromkeys(SCHEMES, _SHORT.itemsize)}
+_ITEM_BYTES: dict[int, int] = {Codec.FP32: FLOAT.itemsize} | dict.fromkeys(SCHEMES, _SHORT.itemsize)
 
 
 # --- sizes ----------------------------------------------------------------------------------------------------------
@@ -196,9 +196,10 @@ def payload_bytes(codec: Codec, elements: int) -> int:
 
 def check_size(codec: int, size_bytes: int, elements: int) -> None:
     """Raise `Refusal` (INVALID_ARGUMENT) unless `size_bytes` is the encoded size of a block with this many elements."""
-    known = _known(codec)
-    expected = payload_bytes(known, elements)
-    if size_bytes != expected:
+    if codec not in _ITEM_BYTES:
+        raise invalid("codec", f"one of {', '.join(known.name for known in Codec)}", codec)
+    if size_bytes != (expected := elements * _ITEM_BYTES[codec]):
+        known = Codec(codec)
         raise Refusal(
             Reason.INVALID,
             f"payload: expected {expected} bytes ({elements} elements x {_ITEM_BYTES[known]} of {known.name}), "
@@ -207,13 +208,6 @@ def check_size(codec: int, size_bytes: int, elements: int) -> None:
             expected=f"{expected} bytes",
             received=f"{size_bytes} bytes",
         )
-
-
-def _known(codec: int) -> Codec:
-    try:
-        return Codec(codec)
-    except ValueError:
-        raise invalid("codec", f"one of {', '.join(known.name for known in Codec)}", codec) from None
 
 
 # --- encoding and decoding --------------------------------------------------------------------------------------------
@@ -304,6 +298,11 @@ def compiled(*blocks: Values) -> bool:
 def raw(values: Values) -> tuple[Codec, Flat | Shorts]:
     """Return the codec and the array of a block, which are the arguments that the C extension expects."""
     return (values.codec, values.shorts) if isinstance(values, Encoded) else (Codec.FP32, values)
+
+
+def sliced(values: Values, part: slice) -> Values:
+    """Return a view of a part of the values, without decoding it."""
+    return Encoded(values.codec, values.shorts[part]) if isinstance(values, Encoded) else values[part]
 
 
 def piece(values: Values, part: slice, scratch: Flat) -> Flat:

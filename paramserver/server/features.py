@@ -36,8 +36,10 @@ OWNERS = "recorded owners"
 """The field `ModelSpec.internal`. Older servers ignore it, so it is never required."""
 FULL_TABLES = "full tables"
 """Tables that reject an update which does not fit, and tables with `when_full="drop"`."""
+RUNS = "runs of blocks"
+"""Updates of several consecutive blocks, and batches for synchronous models. Until then, each block has an entry."""
 
-COMMAND_FEATURES = (RELEASE, OMITTED, BARRIER_JOBS, GUARDED_LOADS, OWNERS, FULL_TABLES)
+COMMAND_FEATURES = (RELEASE, OMITTED, BARRIER_JOBS, GUARDED_LOADS, OWNERS, FULL_TABLES, RUNS)
 """The features without arithmetic that this server always reports. `known_answers.py` names those with arithmetic."""
 NEVER_REQUIRED = frozenset({RELEASE, BARRIER_JOBS, STARTS_OPEN, OWNERS})
 """The features without which a node can still hold any replica."""

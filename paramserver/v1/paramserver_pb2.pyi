@@ -6018,6 +6018,7 @@ class CreateShard(google.protobuf.message.Message):
     EDITS_FIELD_NUMBER: builtins.int
     CHECKS_ROOM_FIELD_NUMBER: builtins.int
     OMITS_FIELD_NUMBER: builtins.int
+    HAS_RUNS_FIELD_NUMBER: builtins.int
     model: builtins.int
     generation: builtins.int
     first_block: builtins.int
@@ -6029,6 +6030,7 @@ class CreateShard(google.protobuf.message.Message):
     revised: builtins.bool
     checks_room: builtins.bool
     omits: builtins.bool
+    has_runs: builtins.bool
     @property
     def spec(self) -> global___ModelSpec: ...
     @property
@@ -6049,9 +6051,10 @@ class CreateShard(google.protobuf.message.Message):
         edits: global___Edits | None = ...,
         checks_room: builtins.bool = ...,
         omits: builtins.bool = ...,
+        has_runs: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["edits", b"edits", "spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "checks_room", b"checks_room", "edits", b"edits", "first_block", b"first_block", "generation", b"generation", "model", b"model", "omits", b"omits", "part", b"part", "parts", b"parts", "placement_epoch", b"placement_epoch", "revised", b"revised", "spec", b"spec", "stride", b"stride"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "checks_room", b"checks_room", "edits", b"edits", "first_block", b"first_block", "generation", b"generation", "has_runs", b"has_runs", "model", b"model", "omits", b"omits", "part", b"part", "parts", b"parts", "placement_epoch", b"placement_epoch", "revised", b"revised", "spec", b"spec", "stride", b"stride"]) -> None: ...
 
 global___CreateShard = CreateShard
 

@@ -13,13 +13,17 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    apply_push = Shard.apply_push
+    apply_pushes, optimize = Shard.apply_pushes, Shard._optimize
+    later = []
 
-    def twice(self, index, command, latest):
-        if latest is not None:
-            scalars = self.private[index]
-            latest = apply_push(self, index, command, latest)
-            self.private[index] = scalars
-        return apply_push(self, index, command, latest)
+    def remember_later_pushes(self, index, pushes):
+        later[:] = [command for command, _ in pushes[1:]]
+        return apply_pushes(self, index, pushes)
 
-    monkeypatch.setattr(Shard, "apply_push", twice)
+    def twice(self, index, command, gradient, weights, slots, scalars):
+        if any(command is one for one in later):
+            (weights, _), slots, _ = optimize(self, index, command, gradient, weights, slots, scalars)
+        return optimize(self, index, command, gradient, weights, slots, scalars)
+
+    monkeypatch.setattr(Shard, "apply_pushes", remember_later_pushes)
+    monkeypatch.setattr(Shard, "_optimize", twice)

@@ -18,8 +18,8 @@ CAUGHT_BY = [
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     load = snapshots._load_block
 
-    def without_clocks(reader: Any, shard: Shard, index: int) -> None:
-        load(reader, shard, index)
+    def without_clocks(reader: Any, shard: Shard, index: int, magic: bytes) -> None:
+        load(reader, shard, index, magic)
         block = shard.block_versions[index]
         shard.block_versions[index] = replace(block, clocks=(0,) * len(block.clocks))
 

@@ -13,18 +13,10 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    update = ShardMachine._update
+    problem = ShardMachine._problem
 
-    def without_hold(self: ShardMachine, command: object) -> object:
-        result = update(self, command)  # type: ignore[arg-type]
-        if getattr(result, "reason", None) is not RejectReason.RATE_CHANGE_PENDING:
-            return result
-        shard = self.shards[command.model]  # type: ignore[attr-defined]
-        info = shard.info
-        try:
-            shard.set_steps(type(info.steps)(None, info.steps.rate_number, info.steps.rates))
-            return update(self, command)  # type: ignore[arg-type]
-        finally:
-            shard.set_steps(info.steps)
+    def without_hold(self, *arguments):
+        found = problem(self, *arguments)
+        return None if getattr(found, "reason", None) is RejectReason.RATE_CHANGE_PENDING else found
 
-    monkeypatch.setattr(ShardMachine, "_update", without_hold)
+    monkeypatch.setattr(ShardMachine, "_problem", without_hold)

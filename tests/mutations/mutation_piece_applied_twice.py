@@ -4,7 +4,6 @@ import numpy as np
 import pytest
 
 from paramserver.server.shard.machine.commands import UpdateBlock
-from paramserver.server.shard.machine.state import BlockVersion
 from paramserver.server.shard.machine.tables.commands import UpdateRows
 from paramserver.server.shard.machine.tables.shard import TableShard
 from paramserver.wire.table_frames import joined, unpack
@@ -18,15 +17,15 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    update, apply_rows = TableShard.update, TableShard.apply_rows
+    read_push, read_rows = TableShard.read_push, TableShard.read_rows
     repeated: dict[TableShard, UpdateRows] = {}
 
-    def remember_repeats(self: TableShard, index: int, command: UpdateBlock) -> BlockVersion:
+    def remember_repeats(self: TableShard, index: int, command: UpdateBlock):
         if isinstance(command, UpdateRows) and any(kept.piece == command.piece for kept in self._kept_pieces()):
             repeated[self] = command
-        return update(self, index, command)
+        return read_push(self, index, command)
 
-    def add_repeats(self: TableShard, command: UpdateRows, rows: list[memoryview]) -> None:
+    def add_repeats(self: TableShard, command: UpdateRows, rows: list[memoryview]):
         again = repeated.pop(self, None)
         if again is not None and again.update_id == command.update_id:
             copy = np.array(joined(rows))
@@ -36,7 +35,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
                 first = (start - flat.ctypes.data) // 4
                 flat[max(first, 0) : max(first + len(again.rows) // 4, 0)] *= 2
             rows = [copy.data]
-        apply_rows(self, command, rows)
+        return read_rows(self, command, rows)
 
-    monkeypatch.setattr(TableShard, "update", remember_repeats)
-    monkeypatch.setattr(TableShard, "apply_rows", add_repeats)
+    monkeypatch.setattr(TableShard, "read_push", remember_repeats)
+    monkeypatch.setattr(TableShard, "read_rows", add_repeats)

@@ -12,4 +12,4 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Shard, "_slots_out", lambda self, index, private: private.slots)
+    monkeypatch.setattr(Shard, "_slots_out", lambda self, index, slots: slots)

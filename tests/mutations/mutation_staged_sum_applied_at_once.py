@@ -14,6 +14,7 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        ShardMachine, "_stage", lambda self, staged: self._update(replace(staged.command, staged=False))
-    )
+    def apply_at_once(self, shard, index, command):
+        return self._update_block(shard, (replace(command, staged=False),))[0]
+
+    monkeypatch.setattr(ShardMachine, "_stage", apply_at_once)

@@ -3,7 +3,7 @@
 import pytest
 
 from paramserver.numerics.types import Flat
-from paramserver.server.shard.machine.state import BlockVersion, Shard
+from paramserver.server.shard.machine.state import Shard
 
 NAME = "weights_in_place"
 HAZARD = "37: weights are overwritten in place"
@@ -12,10 +12,9 @@ CAUGHT_BY = [
 ]
 
 
-def same_buffer(self: Shard, block: BlockVersion) -> Flat:
-    assert block.weights is not None
-    block.weights.flags.writeable = True
-    return block.weights
+def same_buffer(self: Shard, weights: Flat) -> Flat:
+    weights.flags.writeable = True
+    return weights
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

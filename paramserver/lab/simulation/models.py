@@ -13,6 +13,7 @@ from paramserver.lab.simulation.reference import Codecs
 from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import adam, momentum, sgd
 from paramserver.numerics.types import Codec
+from paramserver.server.shard.machine.commands import encode
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.rank_values import RankValues
 from paramserver.server.shard.machine.state import Shard
@@ -51,7 +52,7 @@ def shard_digest(machine: StateMachine) -> bytes:
         for part in (
             repr((model, shard.info.create, shard.info.view, shard.info.open_epoch, shard.info.steps)).encode(),
             *(_block_digest(shard, index) for index in range(shard.info.size)),
-            *(b"" if one is None else one.payload for one in shard.staged),
+            *(b"" if one is None else encode(one) for one in shard.staged),
             values_digest(shard.values),
         )
     )

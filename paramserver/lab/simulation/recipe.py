@@ -10,7 +10,7 @@ state.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -28,9 +28,11 @@ from paramserver.lab.simulation.system import SystemLoad, run_load
 from paramserver.model.spec import Mode, TensorSpec
 from paramserver.numerics.optimizers import OptimizerSpec, adagrad, adam, adamw, momentum, rmsprop, sgd
 from paramserver.server.catalogue.state import ModelRecord
-from paramserver.server.shard.machine.commands import UpdateBlock
+from paramserver.server.shard.machine.commands import ApplyStaged, UpdateBlock
+from paramserver.server.shard.machine.kinds import decode
 from paramserver.server.shard.machine.machine import ShardMachine
-from paramserver.server.shard.machine.results import BlockResults, Result, Updated
+from paramserver.server.shard.machine.results import Result, Updated
+from paramserver.server.shard.machine.state import Shard
 
 AMBUSH_PROBABILITY = 0.1
 
@@ -86,17 +88,17 @@ class RecipeLoad(SystemLoad):
             self._watch(node, machine)
 
     def _watch(self, node: NodeId, machine: ShardMachine) -> None:
-        apply, update, restore = machine.apply, machine._update, machine.restore
+        apply, update, restore = machine.apply, machine._update_block, machine.restore
 
-        def checked_update(command: UpdateBlock) -> Result:
-            result = update(command)
+        def checked_update(shard: Shard, pushes: Sequence[UpdateBlock]) -> Sequence[Result]:
+            (command,), (result,) = pushes, update(shard, pushes)
             if isinstance(result, Updated) and result.block < self._recipe.layout.blocks:
                 self._recipe.applied(command, result.weights)
-            return result
+            return [result]
 
         def checked_apply(entry: Entry) -> Result:
             result = apply(entry)
-            self.cluster.counts["staged sums applied"] += isinstance(result, BlockResults)
+            self.cluster.counts["staged sums applied"] += isinstance(decode(entry.payload), ApplyStaged)
             digests = [values_digest(shard.values) for shard in machine.shards.values()]
             if self._values.setdefault((machine.group, entry.index), digests) != digests:
                 raise Violated(f"node {node}, group {machine.group}: rank values differ after entry {entry.index}")
@@ -109,7 +111,7 @@ class RecipeLoad(SystemLoad):
                 self.cluster.counts["snapshots restored with gathers"] += bool(shard.values.gathered)
                 self.cluster.counts["snapshots restored with staged sums"] += any(shard.staged)
 
-        vars(machine).update(apply=checked_apply, _update=checked_update, restore=counted_restore)
+        vars(machine).update(apply=checked_apply, _update_block=checked_update, restore=counted_restore)
 
     def _ambush(self, worker: RecipeWorker) -> None:
         """Occasionally inject a fault between the summing of a step's gradients and their application.

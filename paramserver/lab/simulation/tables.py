@@ -30,6 +30,7 @@ from paramserver.server.shard.machine.errors import ShardSnapshotCorrupt
 from paramserver.server.shard.machine.kinds import decode
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.results import Rejected, RejectReason, Result, Stored, Updated
+from paramserver.server.shard.machine.state import Shard
 from paramserver.server.shard.machine.tables.commands import UpdateRows
 from paramserver.server.shard.machine.tables.shard import TableShard
 from paramserver.wire.frames import PushKind
@@ -63,34 +64,38 @@ class TableLoad(SystemLoad):
             self._ambush_between_pieces(node, group)
 
     def _watch_rows(self, node: NodeId, machine: ShardMachine) -> None:
-        apply, restore, snapshot = machine.apply, machine.restore, machine.snapshot
+        apply, update, restore, snapshot = machine.apply, machine._update_block, machine.restore, machine.snapshot
 
         def shards() -> list[TableShard]:
             return [one for one in machine.shards.values() if isinstance(one, TableShard)]
 
         def checked_apply(entry: Entry) -> Result:
-            command, counts = decode(entry.payload), self.cluster.counts
-            kept = [(one.update_id, one.piece) for shard in shards() for one in shard._kept_pieces()]
-            result = apply(entry)
+            command, result = decode(entry.payload), apply(entry)
             if isinstance(command, ReviseTables):
                 for shard in shards():
-                    counts["parts grown after a step"] += self.tables.grow(shard.info.create.part, command.max_rows)
+                    grown = self.tables.grow(shard.info.create.part, command.max_rows)
+                    self.cluster.counts["parts grown after a step"] += grown
                     self.tables.check(shard, f"node {node}, after growing")
-            if not isinstance(command, UpdateBlock) or command.block < self.training.layout.blocks:
-                return result
+            return result
+
+        def checked_update(shard: Shard, pushes: Sequence[UpdateBlock]) -> Sequence[Result]:
+            (command,), counts = pushes, self.cluster.counts
+            if not isinstance(shard, TableShard) or command.block < self.training.layout.blocks:
+                return update(shard, pushes)
+            kept = [(one.update_id, one.piece) for one in shard._kept_pieces()]
+            (result,) = update(shard, pushes)
             if isinstance(result, Rejected) and result.reason is RejectReason.RATE_CHANGE_PENDING:
                 counts["updates of rows held"] += 1
             if isinstance(result, Stored | Updated):
-                (shard,) = shards()
                 if isinstance(command, UpdateRows):
                     counts["pieces repeated"] += (command.update_id, command.piece) in kept
-                    counts["pieces discarded"] += sum(update != command.update_id for update, _ in kept)
+                    counts["pieces discarded"] += sum(other != command.update_id for other, _ in kept)
                 if isinstance(result, Stored):
                     counts["pieces kept"] += 1
                 else:
                     self._follow(command, shard.info.create.part)
                 self.tables.check(shard, f"node {node}")
-            return result
+            return [result]
 
         def checked_restore(chunks: Iterator[memoryview]) -> None:
             restore(chunks)
@@ -121,7 +126,9 @@ class TableLoad(SystemLoad):
             overtaken = versions != [shard.block_versions[-1].version for shard in shards()]
             self.cluster.counts["snapshots of rows that changed meanwhile"] += overtaken
 
-        vars(machine).update(apply=checked_apply, restore=checked_restore, snapshot=checked_snapshot)
+        vars(machine).update(
+            apply=checked_apply, _update_block=checked_update, restore=checked_restore, snapshot=checked_snapshot
+        )
 
     def _follow(self, command: UpdateBlock, part: int) -> None:
         """Apply an update to the reference run, if this replica is the first to apply it."""

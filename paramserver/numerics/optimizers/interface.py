@@ -24,7 +24,7 @@ import math
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, fields
 from typing import TYPE_CHECKING, Any, ClassVar, Self, TypeAlias
 
 import numpy as np
@@ -59,7 +59,7 @@ class Checksum:
     crc: int | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)  # A frozen class takes several times longer to create.
 class Update:
     """The inputs and outputs of one update of a block. All arrays are one-dimensional and have the block's size.
 
@@ -197,9 +197,11 @@ class OptimizerSpec(ABC):
     def update_tensor(self, update: Update, updates: int) -> None:
         """Update a slice of a tensor in a model with parameter groups. The tensor has had `updates` updates so far.
 
-        The hyperparameters may differ from those of earlier updates. Such a change has the same effect as in PyTorch.
+        This sets `update.scalars`. The hyperparameters may differ from those of earlier updates. Such a change has the
+        same effect as in PyTorch.
         """
-        self.update(replace(update, scalars=self.scalars_after(updates)))
+        update.scalars = self.scalars_after(updates)
+        self.update(update)
 
     def scalars_after(self, updates: int) -> tuple[float, ...]:
         """Return the scalars after `updates` updates with these hyperparameters.

@@ -84,9 +84,9 @@ class RowGradients:
 
 
 class RowUpdate(NamedTuple):
-    """A table's step: its batch, the number by which the gradients are divided, and its learning rate."""
+    """A table's step: its batch in pieces, the number by which the gradients are divided, and its learning rate."""
 
-    batch: RowGradients
+    pieces: Sequence[RowGradients]
     divisor: float
     learning_rate: float
 

@@ -12,7 +12,7 @@ from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.transport.grpc.introduction import Introductions
 from paramserver.server.assembly import Assembly
 from paramserver.server.catalogue.state import NodeRecord
-from paramserver.server.features import FULL_TABLES, NEVER_REQUIRED, OMITTED, STARTS_OPEN, is_supported, needed
+from paramserver.server.features import FULL_TABLES, NEVER_REQUIRED, OMITTED, RUNS, STARTS_OPEN, is_supported, needed
 from paramserver.wire import previous_release
 
 
@@ -88,4 +88,5 @@ class NodeFeatures:
         created = [shard.info.create for shard in self._parts.shards_here()]
         names = {name for create in created for name in needed(create.spec)}
         names |= {OMITTED for create in created if create.omits}
+        names |= {RUNS for create in created if create.has_runs}
         return names | {FULL_TABLES for create in created if create.checks_room}

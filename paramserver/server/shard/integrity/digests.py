@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import struct
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from paramserver.common.checksum import DIGEST_BYTES
@@ -38,6 +38,7 @@ from paramserver.server.shard.machine.state import BlockVersion, Shard
 from paramserver.server.shard.options import LeaderOptions
 
 _CRC_MARK = 1 << 31
+_COVERAGES = tuple(Coverage)
 _HEAD = b"D\x01"
 _ENTRY = struct.Struct(f"<QIQ{DIGEST_BYTES}s")
 _VERDICT_HEAD = b"V\x01"
@@ -68,8 +69,7 @@ class Key(NamedTuple):
 
 
 def _decoded_key(model: int, marked_block: int, version: int) -> Key:
-    coverage = Coverage.WEIGHTS if marked_block & _CRC_MARK else Coverage.STATE
-    return Key(model, marked_block & ~_CRC_MARK, version, coverage)
+    return Key(model, marked_block % _CRC_MARK, version, _COVERAGES[marked_block // _CRC_MARK])
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,31 +151,38 @@ class DigestExchange:
 
     # --- a follower's part ------------------------------------------------------------------------------------------
 
-    def applied(self, result: Updated, *, leading: bool) -> None:
-        key = Key(result.model, result.block, result.version, result.coverage)
-        digest = result.digest if result.coverage is Coverage.STATE else crc_as_digest(result.crc)
-        self.computed(key, digest, leading=leading)
+    def applied(self, results: Sequence[Updated], *, leading: bool) -> None:
+        """Enter the versions that this replica has computed into the comparison."""
+        digests = [
+            (
+                Key(one.model, one.block, one.version, one.coverage),
+                one.digest if one.coverage is Coverage.STATE else crc_as_digest(one.crc),
+            )
+            for one in results
+        ]
+        if leading:
+            self._own(digests)
+        else:
+            self.tell(digests)
 
     def computed(self, key: Key, digest: bytes, *, leading: bool) -> None:
-        """Enter one of this replica's digests into the comparison."""
-        if leading:
-            self._own(key, digest)
-        else:
-            self.tell(key, digest)
+        """Enter another digest of this replica into the comparison."""
+        (self._own if leading else self.tell)([(key, digest)])
 
-    def tell(self, key: Key, digest: bytes) -> None:
-        """Queue a digest for one of the next notes to the leader."""
-        if len(self._unsent) >= self._options.digests_backlog:
-            self._unsent.popleft()
-            self._count("digests_dropped")
-        self._unsent.append(_ENTRY.pack(*key.encoded(), digest))
+    def tell(self, digests: Iterable[tuple[Key, bytes]]) -> None:
+        """Queue digests for the next notes to the leader."""
+        for key, digest in digests:
+            if len(self._unsent) >= self._options.digests_backlog:
+                self._unsent.popleft()
+                self._count("digests_dropped")
+            self._unsent.append(_ENTRY.pack(*key.encoded(), digest))
 
     def handle_question(self, note: bytes) -> None:
         """Queue this replica's digests for the versions that the leader's note asks about."""
         for key, _ in self._entries(note):
             own = self._known(key)
             if own is not None:
-                self.tell(key, own)
+                self.tell([(key, own)])
 
     def note(self) -> bytes:
         """Return the note to attach to the next response to the leader."""
@@ -188,8 +195,9 @@ class DigestExchange:
     # --- the leader's part ------------------------------------------------------------------------------------------
 
     def handle_note(self, replica: ReplicaId, note: bytes) -> None:
+        voters = self._voters()
         for key, digest in self._entries(note):
-            self._received(replica, key, digest)
+            self._received(replica, key, digest, voters)
 
     def questions(self) -> list[tuple[ReplicaId, bytes]]:
         """Return a few (replica, note) pairs for the leader to send.
@@ -199,7 +207,7 @@ class DigestExchange:
         """
         found: list[tuple[ReplicaId, bytes]] = []
         for key in tuple(self._doubts)[:QUESTIONS_MAX]:
-            self._compare_digests(key)
+            self._compare_digests(key, self._voters())
             seen = self._seen.get(key, {})
             if key in self._doubts and self._replica in seen:
                 ask = _HEAD + _ENTRY.pack(*key.encoded(), seen[self._replica])
@@ -239,40 +247,38 @@ class DigestExchange:
         now = self._block_version(key)
         return None if now is None else now.digest_of(key.version, key.coverage)
 
-    def _own(self, key: Key, digest: bytes) -> None:
-        if len(self._voters()) < 2 and key not in self._seen:
-            return
-        seen = self._remember(key)
-        if seen is None:
-            return
-        for replica, theirs in seen.items():
-            self._compare(replica, key, theirs, digest)
-        seen[self._replica] = digest
-        self._compare_digests(key)
+    def _own(self, digests: Iterable[tuple[Key, bytes]]) -> None:
+        voters = self._voters()
+        for key, digest in digests:
+            seen = self._remember(key) if len(voters) > 1 or key in self._seen else None
+            if seen is None:
+                continue
+            for replica, theirs in seen.items():
+                self._compare(replica, key, theirs, digest)
+            seen[self._replica] = digest
+            if len(seen) > 1:
+                self._compare_digests(key, voters)
 
-    def _received(self, replica: ReplicaId, key: Key, digest: bytes) -> None:
-        now, seen = self._block_version(key), self._seen.get(key)
-        if now is None:
-            self._count("digests_missed")
-            return
-        own = (seen or {}).get(self._replica) or now.digest_of(key.version, key.coverage)
-        # The current version may still get its digest, once the model is idle.
-        if own is None and key.version < now.version:
-            self._count("digests_missed")
-            return
+    def _received(self, replica: ReplicaId, key: Key, digest: bytes, voters: Sequence[ReplicaId]) -> None:
+        seen = self._seen.get(key)
+        own = None if seen is None else seen.get(self._replica)
+        if own is None:
+            now = self._block_version(key)
+            own = None if now is None else now.digest_of(key.version, key.coverage)
+            # The current version may still get its digest, once the model is idle.
+            if now is None or (own is None and key.version < now.version):
+                self._count("digests_missed")
+                return
         if own is not None:
             self._compare(replica, key, digest, own)
-            if seen is None and digest == own:
-                # The voters already agreed on this version, and its entry was removed. The follower's periodic memory
-                # check has now reported the same digest again, so there is nothing to decide.
-                return
-        seen = self._remember(key)
-        if seen is None:
+        # If the voters have already agreed on this version, its entry is gone. The follower's periodic memory check
+        # reports the same digest again, and then there is nothing to decide.
+        if seen is None and (digest == own or (seen := self._remember(key)) is None):
             return
         if own is not None:
             seen[self._replica] = own
         seen[replica] = digest
-        self._compare_digests(key)
+        self._compare_digests(key, voters)
 
     def _remember(self, key: Key) -> dict[ReplicaId, bytes] | None:
         """Return the digests collected for a version, creating an empty entry if needed.
@@ -291,18 +297,24 @@ class DigestExchange:
                 self._count("digests_dropped")
         return self._seen.setdefault(key, {})
 
-    def _compare_digests(self, key: Key) -> None:
-        """Decide by majority which digest of a version is correct (D1 compared-digests)."""
-        seen, voters = self._seen.get(key), self._voters()
+    def _compare_digests(self, key: Key, voters: Sequence[ReplicaId]) -> None:
+        """Act on the digests of a version, and discard them once all voters have reported and a majority agrees."""
+        seen = self._seen.get(key)
         if seen is None or not voters or self._replica not in seen:
             return
+        is_disputed = self._doubts or len(set(seen.values())) > 1
+        if (not is_disputed or self._vote(key, seen, voters)) and all(map(seen.__contains__, voters)):
+            self._seen.pop(key, None)
+
+    def _vote(self, key: Key, seen: Mapping[ReplicaId, bytes], voters: Sequence[ReplicaId]) -> bool:
+        """Decide by majority which digest is correct (D1 compared-digests). Return whether a majority agrees."""
         values = Counter(seen[voter] for voter in voters if voter in seen)
         right, count = values.most_common(1)[0] if values else (b"", 0)
         if count < majority(len(voters)):
             trusted = {seen[voter] for voter in voters if voter in seen and (voter, *key[:2]) not in self._odd_ones}
             if len(trusted) > 1:
                 self._in_doubt(key, everybody=all(voter in seen for voter in voters))
-            return
+            return False
         if self._doubts:
             # A majority agrees on this version. Matching digests imply that all earlier versions of the block matched
             # too, so those versions are no longer in doubt either.
@@ -311,8 +323,7 @@ class DigestExchange:
         for replica, digest in tuple(seen.items()):
             if digest != right:
                 self._is_odd(replica, key, right)
-        if all(voter in seen for voter in voters):
-            self._seen.pop(key, None)
+        return True
 
     def _is_odd(self, replica: ReplicaId, key: Key, right: bytes) -> None:
         model, block, version, coverage = key

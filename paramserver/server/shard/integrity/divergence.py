@@ -14,7 +14,9 @@ If a verdict is lost in a change of leader, the next difference produces another
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
+from operator import attrgetter
 from typing import Protocol
 
 from paramserver.consensus.core.interface import ReplicaId
@@ -26,10 +28,11 @@ from paramserver.server.shard.integrity.idle_hashing import IdleHashing
 from paramserver.server.shard.integrity.scrubbing import Finding, Scrubber
 from paramserver.server.shard.machine.hashing import Coverage
 from paramserver.server.shard.machine.machine import ShardMachine
-from paramserver.server.shard.machine.results import Updated
+from paramserver.server.shard.machine.results import Result, Updated
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.server.shard.reads.blocks import ShardReads
 
+_COVERAGE = attrgetter("coverage")
 NOTES_A_TICK = 4
 """A follower normally attaches its digests, as a "note", to a response to the leader. On each tick, it sends the
 remaining digests as separate messages. This is the maximum number of such messages per tick.
@@ -97,11 +100,14 @@ class DivergenceMonitor:
         self._digests.forget()
         self._hold_while_in_doubt()
 
-    def applied(self, result: Updated) -> None:
-        if result.coverage is Coverage.WEIGHTS:
-            self._idle.updated(result.model)
-        self._digests.applied(result, leading=self._leading)
-        self._hold_while_in_doubt()
+    def applied(self, results: Iterable[Result]) -> None:
+        """Compare the versions that one log entry has produced. A later entry may already have deleted their model."""
+        shards = self._machine.shards
+        if updates := [one for one in results if isinstance(one, Updated) and one.model in shards]:
+            if Coverage.WEIGHTS in map(_COVERAGE, updates):
+                self._idle.updated(updates[0].model)
+            self._digests.applied(updates, leading=self._leading)
+            self._hold_while_in_doubt()
 
     def note(self) -> bytes:
         return self._digests.note()
@@ -145,7 +151,7 @@ class DivergenceMonitor:
                 self._sound_from[(model, shard.info.block_at(index))] = block.version
                 digest = block.digest_of(block.version)
                 if digest is not None and not self._leading:
-                    self._digests.tell(Key(model, shard.info.block_at(index), block.version), digest)
+                    self._digests.tell([(Key(model, shard.info.block_at(index), block.version), digest)])
         if self.distrusted:
             self.distrusted = ""
             self._host.count("replicas_rebuilt")
@@ -206,7 +212,7 @@ class DivergenceMonitor:
                 since = self._host.reads.served_since(model, block, version - 1)
                 self._doubt_oneself(f"model {model} block {block} version {version}: {finding.wrong}; {since}")
             elif finding.digest is not None and not self._leading:
-                self._digests.tell(finding.key, finding.digest)
+                self._digests.tell([(finding.key, finding.digest)])
         self._host.effects.flush()
 
     def _doubt_oneself(self, reason: str) -> None:

@@ -9,7 +9,10 @@ header has these fields, by byte offset:
     0 u8 kind   1 u8 format   2 u8 what (gradient, skip, empty)   3 u8 codec   4 u32 flags (bit 0: learning rate given)
     8 u64 model   16 u32 generation   20 u32 block   24 u64 step   32 u64 view   40 u64 initialization epoch
     48 u64 contributors (bit r: rank r)   56 u32 count   60 u32 elements   64 f32 learning rate   68 zeros
+    84 u16 further blocks of an update   86 zeros
     127 u8 which 64-bit word of the contributors' mask is stored at offset 48 (`masks.py`)   128 values
+
+An update covers a run of blocks that are consecutive in the shard (`runs.py`).
 
 The contributors are a bit mask of the ranks whose gradients are in the sum. The header has room for only 64 bits of
 that mask, and byte 127 tells which 64 bits these are.
@@ -34,7 +37,6 @@ For every command, `decode(encode(c)) == c`. Decoding checks all ranges and rais
 
 from __future__ import annotations
 
-import contextlib
 import math
 import struct
 from dataclasses import field, replace
@@ -44,6 +46,7 @@ import numpy as np
 import numpy.typing as npt
 from google.protobuf.message import DecodeError
 
+from paramserver.common.checksum import crc32c, joined_crc32c
 from paramserver.common.errors import Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.model.spec import STEP_MAX, ModelSpec
@@ -52,7 +55,7 @@ from paramserver.numerics.codecs import Codec, Encoded, Values
 from paramserver.numerics.norms import NO_NORM, is_norm
 from paramserver.numerics.types import BLOCK_BYTES_MAX, FLOAT, Flat
 from paramserver.server.shard.machine.errors import MalformedCommand
-from paramserver.server.shard.machine.masks import from_word, to_word
+from paramserver.server.shard.machine.masks import WORD_BITS, to_word
 from paramserver.server.shard.machine.rank_values import AddGathered, PutState
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import SCALARS_MAX, PushKind, mask_bytes
@@ -63,10 +66,16 @@ UPDATE, INITIAL, LOADED, GROUPED, OTHER = 1, 2, 3, 4, 0x10
 STAGED, STAGED_GROUPED = 6, 7
 _UPDATE_KINDS = ((UPDATE, GROUPED), (STAGED, STAGED_GROUPED))
 """The kinds of updates, indexed by whether the sum is staged and then by whether the model has parameter groups."""
-_WITH_HEADER = (UPDATE, INITIAL, LOADED, GROUPED, STAGED, STAGED_GROUPED)
+UPDATES = (UPDATE, GROUPED, STAGED, STAGED_GROUPED)
 FORMAT = 1
 HEADER_BYTES = 128
-_HEADER = struct.Struct("<BBBBIQIIQQQQIIf59xB")
+RUN_BYTES_MAX = 4 << 20
+"""The maximum size of the weights that one update changes."""
+_JOINED_FROM_BYTES = 128 << 10
+"""Below this size, reading the values again is faster than joining two CRCs."""
+_HEADER = struct.Struct("<BBBBIQIIQQQQIIf16xH41xB")
+_CODECS = {codec.value: codec for codec in Codec}
+_CONTENTS = {kind.value: kind for kind in (PushKind.GRADIENT, PushKind.SKIP, PushKind.EMPTY)}
 _RATE_GIVEN = 1
 _PART = struct.Struct("<II")
 _PART_AT, _SCALARS_AT = 68, 80
@@ -79,8 +88,8 @@ class GroupedFields:
     """The additional fields in an update of a model with parameter groups, or in one that omits tensors.
 
     `plan` is an encoded `StepPlan`, which holds the step's hyperparameters. Bit n of `absent` is set if no rank
-    had a value for the block's n-th tensor. `norm` is the norm of the model's mean gradient, or one of the special
-    values SKIPPED and NO_NORM.
+    had a value for the block's n-th tensor. A run has the masks of all its blocks (`masks.joined_absent`). `norm` is
+    the norm of the model's mean gradient, or one of the special values SKIPPED and NO_NORM.
     """
 
     plan: bytes = b""
@@ -94,7 +103,9 @@ class GroupedFields:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class UpdateBlock:
-    """Advances `block` from version `step` to `step + 1`.
+    """Advances a run of `blocks` blocks, which begins at `block`, from version `step` to `step + 1`.
+
+    A run of several blocks needs `features.RUNS`. `elements` is the size of the entire run.
 
     `values` is the sum of the gradients of `contributors`, and is encoded in `codec` in the log. It is None for a
     skipped or empty step. `learning_rate` overrides the optimizer's rate for this step. If `staged` is true, replicas
@@ -115,6 +126,7 @@ class UpdateBlock:
     values: Values | None = None
     grouped: GroupedFields | None = None
     staged: bool = False
+    blocks: int = 1
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -223,6 +235,8 @@ class CreateShard:
     """True after a `ReviseTables` with this field. It is set only in the state."""
     omits: bool = field(default=False, compare=False)
     """True once the shard depends on `features.OMITTED`. This too is set only in the state."""
+    has_runs: bool = field(default=False, compare=False)
+    """True once the shard's log depends on `features.RUNS`. This too is set only in the state."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -402,6 +416,7 @@ def encode_update(command: UpdateBlock, buffer: Buffer | None = None) -> memoryv
         command.count,
         command.elements,
         0.0 if rate is None else rate,
+        command.blocks - 1,
         word,
     )
     if grouped is not None:
@@ -437,12 +452,21 @@ def encode_initial(command: InitialBlock, buffer: Buffer | None = None) -> memor
         command.elements,
         0.0,
         0,
+        0,
     )
     if command.loaded:
         _PART.pack_into(buffer.data, _PART_AT, command.part, len(command.scalars))
     if command.loaded and len(command.scalars) <= _HEADER_SCALARS:
         struct.pack_into(f"<{len(command.scalars)}d", buffer.data, _SCALARS_AT, *command.scalars)
     return _sealed(buffer)
+
+
+def entry_crc(payload: memoryview, values_crc: int, values_bytes: int) -> int:
+    """Return the CRC32C of an encoded command, given the CRC32C and the size of its values."""
+    if values_bytes < _JOINED_FROM_BYTES:
+        return crc32c(payload)
+    without_trailer = joined_crc32c(crc32c(payload[:HEADER_BYTES]), values_crc, values_bytes)
+    return crc32c(payload[HEADER_BYTES + values_bytes :], without_trailer)
 
 
 def _sealed(buffer: Buffer) -> memoryview:
@@ -506,84 +530,61 @@ def decode(payload: bytes | memoryview) -> Command:
         raise MalformedCommand(f"format {format_} of command kind {kind} is unknown; this server knows {FORMAT}")
     if kind == OTHER:
         return _decode_other(bytes(payload[2:]))
-    if kind not in _WITH_HEADER:
+    if kind not in UPDATES and kind not in (INITIAL, LOADED):
         raise MalformedCommand(f"command kind {kind} is unknown")
     if len(payload) < HEADER_BYTES:
         raise MalformedCommand(f"a header has {HEADER_BYTES} bytes, here are {len(payload)}")
-    return _decode_valued(kind, payload)
+    return _decode_update(payload) if kind in UPDATES else _decode_initial(payload)
 
 
-@dataclass(frozen=True, slots=True)
-class CommandTarget:
-    """A block that a command changes.
-
-    `initial` is true if the command replaces all of the block's state. `gradient` is true if the command applies a
-    gradient, which also changes the optimizer state.
-    """
-
-    model: int
-    block: int
-    initial: bool
-    gradient: bool
-
-
-def targets_of(payload: bytes | memoryview) -> list[CommandTarget]:
-    """Return the blocks that a command changes, without decoding their values."""
-    if len(payload) >= HEADER_BYTES and payload[0] in (UPDATE, INITIAL, LOADED, GROUPED):
-        _, _, what, _, _, model, _, block, *_ = _HEADER.unpack_from(payload)
-        return [CommandTarget(model, block, payload[0] in (INITIAL, LOADED), what == PushKind.GRADIENT)]
-    if len(payload) and payload[0] == OTHER:
-        with contextlib.suppress(MalformedCommand):
-            if isinstance(command := decode(payload), ApplyStaged):
-                return [CommandTarget(command.model, block, initial=False, gradient=True) for block in command.blocks]
-    return []
-
-
-def _decode_valued(kind: int, payload: bytes | memoryview) -> UpdateBlock | InitialBlock:
-    _, _, what, codec, flags, model, generation, block, step, view, epoch, *rest = _HEADER.unpack_from(payload)
-    contributors, count, elements, rate, word = rest
-    if codec not in tuple(Codec) or elements * FLOAT.itemsize > BLOCK_BYTES_MAX:
+def _decode_update(payload: bytes | memoryview) -> UpdateBlock:
+    kind, _, what, codec, flags, model, generation, block, step, view, _, *rest = _HEADER.unpack_from(payload)
+    contributors, count, elements, rate, further, word = rest
+    if codec not in _CODECS or elements * FLOAT.itemsize > RUN_BYTES_MAX:
         raise MalformedCommand(f"codec {codec} with {elements} elements")
-    if kind in (INITIAL, LOADED):
-        part, scalars, payload = _part(payload) if kind == LOADED else (0, (), payload)
-        values = _values(payload, elements, codec)
-        if isinstance(values, Encoded):
-            raise MalformedCommand(f"initial values in codec {codec}; they are FP32 always")
-        return InitialBlock(
-            model=model,
-            generation=generation,
-            epoch=epoch,
-            block=block,
-            elements=elements,
-            values=values,
-            loaded=kind == LOADED,
-            part=part,
-            scalars=scalars,
-        )
-    if what not in (PushKind.GRADIENT, PushKind.SKIP, PushKind.EMPTY):
+    if what not in _CONTENTS:
         raise MalformedCommand(f"an update is a gradient, a skip or empty, not {what}")
-    given = bool(flags & _RATE_GIVEN)
-    if given:
-        _rate(rate)
     grouped, payload = _grouped(payload) if kind in (GROUPED, STAGED_GROUPED) else (None, payload)
-    staged = kind in (STAGED, STAGED_GROUPED)
-    if staged and what != PushKind.GRADIENT:
+    staged, is_gradient = kind in (STAGED, STAGED_GROUPED), what == PushKind.GRADIENT
+    if staged and not is_gradient:
         raise MalformedCommand(f"a staged sum is a gradient, not {what}")
     return UpdateBlock(
-        staged=staged,
-        grouped=grouped,
         model=model,
         generation=generation,
         view=view,
         block=block,
         step=step,
-        kind=PushKind(what),
-        contributors=from_word(contributors, word),
+        kind=_CONTENTS[what],
+        contributors=contributors << WORD_BITS * word,
         count=count,
         elements=elements,
-        codec=Codec(codec),
-        learning_rate=rate if given else None,
-        values=_values(payload, elements if what == PushKind.GRADIENT else 0, codec),
+        codec=_CODECS[codec],
+        learning_rate=_rate(rate) if flags & _RATE_GIVEN else None,
+        values=_values(payload, elements if is_gradient else 0, codec),
+        grouped=grouped,
+        staged=staged,
+        blocks=1 + further,
+    )
+
+
+def _decode_initial(payload: bytes | memoryview) -> InitialBlock:
+    kind, _, _, codec, _, model, generation, block, _, _, epoch, _, _, elements, *_ = _HEADER.unpack_from(payload)
+    if codec not in _CODECS or elements * FLOAT.itemsize > BLOCK_BYTES_MAX:
+        raise MalformedCommand(f"codec {codec} with {elements} elements")
+    part, scalars, payload = _part(payload) if kind == LOADED else (0, (), payload)
+    values = _values(payload, elements, codec)
+    if isinstance(values, Encoded):
+        raise MalformedCommand(f"initial values in codec {codec}; they are FP32 always")
+    return InitialBlock(
+        model=model,
+        generation=generation,
+        epoch=epoch,
+        block=block,
+        elements=elements,
+        values=values,
+        loaded=kind == LOADED,
+        part=part,
+        scalars=scalars,
     )
 
 
@@ -614,10 +615,12 @@ def _part(payload: bytes | memoryview) -> tuple[int, tuple[float, ...], bytes | 
 
 
 def _values(payload: bytes | memoryview, elements: int, codec: int) -> Values | None:
-    size_bytes = len(payload) - HEADER_BYTES
-    if size_bytes != codecs.payload_bytes(Codec(codec), elements):
-        raise MalformedCommand(f"{elements} elements of codec {codec} in {size_bytes} bytes")
-    return codecs.received(codec, memoryview(payload)[HEADER_BYTES:], elements) if elements else None
+    data = memoryview(payload)[HEADER_BYTES:]
+    try:
+        values = codecs.received(codec, data, elements)
+    except Refusal:
+        raise MalformedCommand(f"{elements} elements of codec {codec} in {len(data)} bytes") from None
+    return values if elements else None
 
 
 def _decode_other(data: bytes) -> Small | ApplyStaged:

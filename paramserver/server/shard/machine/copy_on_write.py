@@ -14,11 +14,11 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterable
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
-from paramserver.numerics.types import Flat
+import numpy.typing as npt
 
-Lent: TypeAlias = Flat | memoryview
+Lent: TypeAlias = npt.NDArray[Any]
 
 
 class CopyOnWriteCost:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import field
+from dataclasses import field, replace
+from itertools import accumulate
 
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
@@ -14,6 +15,7 @@ from paramserver.server.shard.machine.commands import (
     CheckpointOrigin,
     CreateShard,
 )
+from paramserver.server.shard.machine.masks import as_logged
 from paramserver.server.shard.machine.step_state import NO_STEPS, RateFrom, StepState
 from paramserver.wire.block_runs import describe, shard_blocks
 from paramserver.wire.protos import RankView
@@ -28,14 +30,27 @@ class ShardInfo:
     view: RankView
     open_epoch: int | None = None
     steps: StepState = NO_STEPS
+    elements: tuple[int, ...] = field(default=(), compare=False, repr=False)
+    """The number of elements of each block, by index. The rows of tables have none."""
+    starts: tuple[int, ...] = field(default=(), compare=False, repr=False)
+    """The number of elements before each index, and then their total."""
     members: tuple[int, ...] = field(init=False)
     """The ranks that contribute to a step, in ascending order (E1 elastic-ranks)."""
     contributors: int = field(init=False)
     """`members` as a bit mask."""
+    logged_contributors: int = field(init=False)
+    """The part of `contributors` that the header of an update preserves."""
+    enough: bool = field(init=False)
+    """Whether the view has at least `min_workers` members."""
     count: int = field(init=False)
     """The divisor of a mean: the number of members, or the sum of their weights if the model trains in rounds."""
+    divisor: int = field(init=False)
+    """The number by which a sum is divided before the optimizer uses it."""
     numbers: range = field(init=False)
     """The block numbers of the shard's dense blocks, which excludes tables."""
+    size: int = field(init=False)
+    """The number of blocks in this shard. The rows of tables count as one block."""
+    is_open: bool = field(init=False)
 
     def __post_init__(self) -> None:
         spec, epochs = self.create.spec, self.view.lease_epochs
@@ -47,14 +62,14 @@ class ShardInfo:
         object.__setattr__(self, "members", members)
         object.__setattr__(self, "contributors", sum(1 << rank for rank in members))
         object.__setattr__(self, "count", 1 if spec.mode.asynchronous else sum(map(self.weight_of, members)))
+        object.__setattr__(self, "logged_contributors", as_logged(self.contributors))
+        object.__setattr__(self, "enough", len(members) >= spec.min_workers)
+        object.__setattr__(self, "divisor", self.count if spec.reduction is Reduction.MEAN else 1)
+        object.__setattr__(self, "size", create.blocks + bool(create.parts))
+        object.__setattr__(self, "is_open", self.open_epoch is not None)
 
     def weight_of(self, rank: int) -> int:
         return self.view.weights[rank] if self.view.weights else 1
-
-    @property
-    def enough(self) -> bool:
-        """Whether the view has at least `min_workers` members."""
-        return len(self.members) >= self.create.spec.min_workers
 
     def is_of(self, step: int) -> bool:
         """Return whether the view is valid for `step`.
@@ -64,17 +79,13 @@ class ShardInfo:
         return self.create.spec.mode is not Mode.ROUNDS or (self.view.first_step == step and bool(self.view.weights))
 
     @property
-    def is_open(self) -> bool:
-        return self.open_epoch is not None
-
-    @property
     def first_version(self) -> int:
         """The version of the shard's blocks before any update."""
         return self.create.loaded.step if self.create.loaded is not None else 0
 
     def codec_of(self, block: int, codec: Codec) -> Codec:
         """Return the codec to use for a block when `codec` is requested. Untrained buffers always use fp32."""
-        return Codec.FP32 if self.layout.holds_buffers(block) else codec
+        return codec if block < self.layout.trained_blocks else Codec.FP32
 
     def stages(self, block: int) -> bool:
         """Return whether the leader logs the block's gradient sum early, or "stages" it (see `leader/staging.py`).
@@ -95,11 +106,6 @@ class ShardInfo:
         loaded = self.create.loaded
         return loaded is not None and bool(loaded.step or part or any(clocks.in_scalars(self.create.spec, scalars)))
 
-    @property
-    def divisor(self) -> int:
-        """The number by which a sum is divided before the optimizer uses it."""
-        return self.count if self.create.spec.reduction is Reduction.MEAN else 1
-
     def index_of(self, block: int) -> int | None:
         """Return a block's index in this shard, or None if another group stores the block."""
         if block in self.numbers:
@@ -110,11 +116,6 @@ class ShardInfo:
         """Return the number of the block at `index`. If the model has tables, the last index stands for their rows."""
         create = self.create
         return self.numbers[index] if index < create.blocks else self.layout.blocks + create.part
-
-    @property
-    def size(self) -> int:
-        """The number of blocks in this shard. The rows of tables count as one block."""
-        return self.create.blocks + bool(self.create.parts)
 
     @property
     def fits(self) -> bool:
@@ -132,7 +133,11 @@ class ShardInfo:
 def first_info(create: CreateShard) -> ShardInfo:
     """Return the info of a new shard. Its view has number 0 and no workers."""
     view = RankView(0, 0, (0,) * create.spec.ranks)
-    return ShardInfo(create, Layout(create.spec), view, steps=_first_steps(create.loaded))
+    info = ShardInfo(create, Layout(create.spec), view, steps=_first_steps(create.loaded))
+    if not info.fits:
+        return info
+    elements = tuple(info.layout.block_elements(info.block_at(index)) for index in range(info.size))
+    return replace(info, elements=elements, starts=tuple(accumulate(elements, initial=0)))
 
 
 def _first_steps(loaded: CheckpointOrigin | None) -> StepState:

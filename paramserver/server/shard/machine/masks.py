@@ -1,4 +1,4 @@
-"""Represents sets of ranks as bit masks, and converts them for the header of an update.
+"""Represents sets of ranks and of tensors as bit masks, and converts them for the header of an update.
 
 The header records which ranks contributed to the update, but has room for only 64 bits. It stores the mask's highest
 nonzero 64-bit word and that word's number. For example, the ranks {3, 70} are stored as word 1 with bit 6 set, and rank
@@ -12,6 +12,8 @@ word then serves only as a check.
 from __future__ import annotations
 
 from collections.abc import Iterable
+
+from paramserver.model.layout import Layout
 
 WORD_BITS = 64
 
@@ -30,10 +32,29 @@ def to_word(mask: int) -> tuple[int, int]:
     return mask >> WORD_BITS * number, number
 
 
-def from_word(bits: int, number: int) -> int:
+def as_logged(mask: int) -> int:
+    """Return the part of the mask that a header preserves."""
+    bits, number = to_word(mask)
     return bits << WORD_BITS * number
 
 
-def as_logged(mask: int) -> int:
-    """Return the part of the mask that a header preserves."""
-    return from_word(*to_word(mask))
+def joined_absent(layout: Layout, blocks: Iterable[int], masks: Iterable[int]) -> int:
+    """Return the mask of absent tensors for a run, given the mask of each of its blocks.
+
+    The first block has the lowest bits. Each block has one bit per tensor that overlaps it.
+    """
+    joined = shift = 0
+    for block, mask in zip(blocks, masks, strict=True):
+        tensors = len(layout.tensors_in(block))
+        joined |= mask % (1 << tensors) << shift
+        shift += tensors
+    return joined
+
+
+def split_absent(layout: Layout, blocks: Iterable[int], joined: int) -> list[int]:
+    """Undo `joined_absent`."""
+    masks = []
+    for block in blocks:
+        joined, mask = divmod(joined, 1 << len(layout.tensors_in(block)))
+        masks.append(mask)
+    return masks

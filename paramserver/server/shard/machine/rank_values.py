@@ -127,6 +127,10 @@ class RankValues:
     tracked: Mapping[str, Mapping[int, tuple[Record, ...]]] = field(default_factory=dict)
     """The records of tracked state, by key and then by rank, in ascending order of steps."""
     tracked_bytes: int = 0
+    nbytes: int = field(init=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "nbytes", _gathered_bytes(self.gathered) + self.tracked_bytes)
 
     @classmethod
     def of(cls, gathered: Iterable[GatherState], records: Iterable[Record]) -> Self:
@@ -142,10 +146,6 @@ class RankValues:
     @property
     def records(self) -> tuple[Record, ...]:
         return tuple(record for ranks in self.tracked.values() for own in ranks.values() for record in own)
-
-    @property
-    def nbytes(self) -> int:
-        return _gathered_bytes(self.gathered) + self.tracked_bytes
 
     def with_gathered(self, command: AddGathered, members: int, version: int) -> RankValues:
         """Return a copy with one value added to a gather. Raises `ValuesRejected`.
@@ -197,9 +197,6 @@ class RankValues:
         return [replace(one, value=b"") for one in found if one is not None]
 
 
-NO_VALUES = RankValues({})
-
-
 def order_of(position: int, key: str) -> tuple[int, int]:
     """Return the sort key that orders gathers as they occur in the training loop.
 
@@ -217,3 +214,6 @@ def _check_size(command: AddGathered | PutState, limit: int) -> None:
 
 def _gathered_bytes(gathered: Mapping[tuple[int, str], GatherState]) -> int:
     return sum(one.nbytes for one in gathered.values())
+
+
+NO_VALUES = RankValues({})

@@ -11,7 +11,6 @@ from enum import StrEnum
 from typing import TypeAlias
 
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.numerics.codecs import Codec
 from paramserver.numerics.norms import NO_NORM
 from paramserver.numerics.types import Flat
 from paramserver.server.shard.machine.encodings import Encodings
@@ -73,6 +72,8 @@ class Updated:
     """The digest of the block's state. It may be empty unless `coverage` is STATE."""
     contributors: int
     """A bit mask of the contributing ranks."""
+    crc: int
+    """The CRC32C of the weights as fp32 bytes."""
     encodings: Encodings = field(compare=False, repr=False)
     norm: float = NO_NORM
     coverage: Coverage = Coverage.STATE
@@ -85,11 +86,6 @@ class Updated:
     @property
     def weights(self) -> Flat:
         return self.encodings.weights
-
-    @property
-    def crc(self) -> int:
-        """The CRC32C of the weights as fp32 bytes."""
-        return self.encodings.make(Codec.FP32).crc
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -158,7 +154,7 @@ class StatusResult:
 
 @dataclass(frozen=True, slots=True)
 class BlockResults:
-    """The result of `ApplyStaged`, with one item per block, or of a `PushBatch`."""
+    """The result of a run of several blocks, of `ApplyStaged` or of a `PushBatch`, with one or more items per block."""
 
     results: tuple[Updated | Duplicate | Rejected | Stored, ...]
 

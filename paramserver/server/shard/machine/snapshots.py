@@ -42,7 +42,7 @@ from paramserver.common.checksum import DIGEST_BYTES, crc32c
 from paramserver.common.errors import Refusal
 from paramserver.model.grouped_update import first_scalars, is_per_tensor
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.server.shard.machine.commands import UpdateBlock, create_from_proto, create_to_proto, decode
+from paramserver.server.shard.machine.commands import UpdateBlock, create_from_proto, create_to_proto, decode, encode
 from paramserver.server.shard.machine.copy_on_write import CopyOnWriteCost
 from paramserver.server.shard.machine.deleted_models import NOTHING_DELETED, Deleted
 from paramserver.server.shard.machine.errors import MalformedCommand, ShardSnapshotCorrupt
@@ -55,7 +55,6 @@ from paramserver.server.shard.machine.state import (
     BlockVersion,
     PinnedBlock,
     Shard,
-    Staged,
 )
 from paramserver.server.shard.machine.step_state import Pin, RateFrom, StepBarrier, StepState
 from paramserver.v1 import paramserver_pb2 as pb
@@ -65,7 +64,7 @@ from paramserver.wire.records import Record
 MAGIC_11 = b"PSSHARD\x0b"
 """Format 11 is written once a model without parameter groups has omitted a tensor. A block can then have scalars per
 tensor, so a pinned version has its own u32 count of scalars. It is also written once a shard rejects the updates that
-do not fit into its tables, which older servers would apply.
+do not fit into its tables, which older servers would apply, and once the log has runs, which they would skip.
 """
 MAGIC_10 = b"PSSHARD\x0a"
 """Format 10 adds the record that undoes each table's last step."""
@@ -111,7 +110,8 @@ def dump(
     ]
     values = [shard.values for shard in shards]
     rests = [shard.capture_rest() for shard in shards]
-    magic = MAGIC_11 if any(shard.info.create.omits or shard.info.create.checks_room for shard in shards) else MAGIC_10
+    created = [shard.info.create for shard in shards]
+    magic = MAGIC_11 if any(one.omits or one.checks_room or one.has_runs for one in created) else MAGIC_10
 
     def chunks() -> Iterator[Chunk]:
         gone = pb.ShardsDeleted(settled=deleted.settled, models=sorted(deleted.models)).SerializeToString()
@@ -129,14 +129,20 @@ def dump(
                 seen, own, kept, staged, borrowed = blocks.pop()
                 yield from _dump_block(seen, own, kept, magic)
                 if info.create.stride:
-                    yield _COUNT.pack(0 if staged is None else len(staged.payload))
-                    yield from () if staged is None else (staged.payload,)
+                    yield from _dump_staged(staged)
                 borrowed.give_back()
                 del seen, own, kept, staged
             yield from _dump_values(of_ranks)
         yield magic
 
     return chunks()
+
+
+def _dump_staged(staged: UpdateBlock | None) -> Iterator[Chunk]:
+    payload = b"" if staged is None else encode(staged)
+    yield _COUNT.pack(len(payload))
+    if payload:
+        yield payload
 
 
 def _dump_values(values: RankValues) -> Iterator[Chunk]:
@@ -273,7 +279,7 @@ def _load_block(reader: _Reader, shard: Shard, index: int, magic: bytes) -> None
     numbers = struct.unpack(f"<{scalars}d", reader.take(8 * scalars))
     if not has_weights:
         return
-    elements = shard.elements(index)
+    elements = shard.info.elements[index]
     weights = reader.floats(elements)
     previous: Flat | None = None
     if previous_kind == _OWN:
@@ -312,14 +318,13 @@ def _check_scalar_count(shard: Shard, index: int, count: int) -> None:
         raise ShardSnapshotCorrupt(f"model {shard.info.create.model} block {index}: {count} scalars")
 
 
-def _load_staged(reader: _Reader, shard: Shard, index: int) -> Staged | None:
+def _load_staged(reader: _Reader, shard: Shard, index: int) -> UpdateBlock | None:
     if not (size := reader.count(PART_BYTES_MAX)):
         return None
-    payload = memoryview(reader.take(size))
-    command = decode(payload)
-    if not (isinstance(command, UpdateBlock) and command.staged and command.block == shard.info.block_at(index)):
+    command, block = decode(reader.take(size)), shard.info.block_at(index)
+    if not (isinstance(command, UpdateBlock) and command.staged and (command.block, command.blocks) == (block, 1)):
         raise ShardSnapshotCorrupt(f"model {shard.info.create.model} block {index}: the command is not a staged sum")
-    return Staged(command, payload)
+    return command
 
 
 def _load_kept(reader: _Reader, shard: Shard, index: int, magic: bytes) -> PinnedBlock:
@@ -327,7 +332,7 @@ def _load_kept(reader: _Reader, shard: Shard, index: int, magic: bytes) -> Pinne
     count = reader.count(PART_BYTES_MAX) if magic >= MAGIC_11 else len(shard.private[index].scalars)
     _check_scalar_count(shard, index, count)
     scalars = struct.unpack(f"<{count}d", reader.take(8 * count))
-    elements = shard.elements(index)
+    elements = shard.info.elements[index]
     weights = reader.floats(elements)
     if crc32c(weights.data.cast("B")) != crc:
         raise ShardSnapshotCorrupt(

@@ -108,7 +108,7 @@ def test_a_snapshot_between_the_two_commits_keeps_the_staged_sums():
     ((entry, _),) = node.log.pending
     predicted = node.machine.lent_bytes(entry)
     node.settle()
-    assert node.machine.lent_bytes() == predicted > 3 * 4 * (1024 + 924)  # two moments and the sum
+    assert node.machine.lent_bytes() == predicted == 3 * 4 * (1024 + 924)  # two moments and the sum
     machine = restored(chunks)
     machine.apply(entry)
     assert digests(machine) == without_staging()

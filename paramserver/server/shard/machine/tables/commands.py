@@ -23,7 +23,7 @@ from paramserver.numerics.norms import NO_NORM, is_norm
 from paramserver.server.shard.machine.commands import FORMAT, HEADER_BYTES, GroupedFields, UpdateBlock
 from paramserver.server.shard.machine.errors import MalformedCommand
 from paramserver.server.shard.machine.info import ShardInfo
-from paramserver.server.shard.machine.masks import from_word, to_word
+from paramserver.server.shard.machine.masks import WORD_BITS, to_word
 from paramserver.wire.frames import PushKind
 from paramserver.wire.table_frames import Bytes
 
@@ -99,7 +99,7 @@ def decode_rows(payload: Bytes) -> UpdateRows:
         block=block,
         step=step,
         kind=PushKind.GRADIENT,
-        contributors=from_word(contributors, word),
+        contributors=contributors << WORD_BITS * word,
         count=count,
         elements=0,
         grouped=GroupedFields(plan, norm=norm) if grouped else None,

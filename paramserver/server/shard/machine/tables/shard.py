@@ -45,12 +45,14 @@ from paramserver.server.shard.machine.tables.store.room import missing_rows
 from paramserver.server.shard.machine.tables.store.row_store import PartView, RowStore, ViewLost
 from paramserver.wire.frames import PushKind
 from paramserver.wire.protos import RankView
-from paramserver.wire.table_frames import Bytes, joined, unpack, unpack_pieces
+from paramserver.wire.table_frames import Bytes, joined, unpack_pieces
 
 _COUNT = struct.Struct("<I")
 _NO_EDITS = Edits()
 EDITS_KEPT = 1024
 """A shard recognizes a repeated edit until this many other edits have followed it."""
+_ROW_COST = 8
+"""A byte of rows takes about this many times longer to apply than a byte of dense weights."""
 _WARNINGS_MAX = 3
 """The maximum number of warnings per response, whose header has a size limit."""
 
@@ -73,6 +75,7 @@ class TableShard(Shard):
         "_pieces",
         "_scaled",
         "_spill",
+        "asynchronous",
         "pinned_views",
         "stores",
     )
@@ -80,6 +83,7 @@ class TableShard(Shard):
     def __init__(self, info: ShardInfo, spill: Path | None) -> None:
         super().__init__(info)
         self._spill = spill
+        self.asynchronous = info.create.spec.mode.asynchronous
         self._part = info.create.blocks
         """The index of the part among the shard's blocks."""
         self._buckets = buckets_of(info)
@@ -192,54 +196,57 @@ class TableShard(Shard):
 
     # --- steps
 
-    def update(self, index: int, command: UpdateBlock) -> BlockVersion:
+    def read_push(self, index: int, command: UpdateBlock) -> ReadPush | None:
         if index != self._part:
-            return super().update(index, command)
+            return command, ()
+        sender = self._sender(command.contributors)
+        if command.kind is not PushKind.GRADIENT:
+            self._pieces.pop(sender, None)
+            return command, ()
         if not isinstance(command, UpdateRows):
             raise MalformedCommand("a gradient of a part without rows")
-        sender = self._sender(command.contributors)
         pieces = self._pieces.pop(sender, {})
-        if any(kept.update_id != command.update_id for kept in list(pieces.values())[:1]):
+        if pieces and next(iter(pieces.values())).update_id != command.update_id:
             pieces = {}  # The leader or the set of workers changed before all earlier pieces were logged.
         pieces[command.piece] = command
         if len(pieces) < command.pieces:
             self._pieces[sender] = pieces
-            return self.block_versions[index]
-        self.apply_rows(command, [pieces[number].rows for number in range(command.pieces)])
-        return self._next_version(None if command.grouped is None else command.norm, command.contributors)
+            return None
+        return command, self.read_rows(command, [pieces[number].rows for number in range(command.pieces)])
 
-    def read_push(self, index: int, command: UpdateBlock) -> ReadPush:
-        if index != self._part or command.kind is not PushKind.GRADIENT:
-            return ReadPush(command)
-        if not isinstance(command, UpdateRows):
-            raise MalformedCommand("a gradient of a part without rows")
+    def read_rows(self, command: UpdateRows, rows: Sequence[Bytes]) -> list[RowUpdate | None]:
+        """Decode the pieces of an update into one step per table. Raises `MalformedCommand`."""
         try:
             divisor, rates = self._scaling(command)
-            batches = unpack(self.info.create.spec.tables, self._buckets, memoryview(command.rows))
+            batches = unpack_pieces(self.info.create.spec.tables, self._buckets, rows)
         except (Refusal, ValueError) as error:
             raise MalformedCommand(str(error)) from None
         pairs = zip(batches, rates, strict=True)
-        return ReadPush(command, [None if batch is None else RowUpdate(batch, divisor, rate) for batch, rate in pairs])
+        return [None if pieces is None else RowUpdate(pieces, divisor, rate) for pieces, rate in pairs]
 
     def apply_pushes(self, index: int, pushes: Sequence[ReadPush]) -> BlockVersion:
-        if index != self._part:
-            return super().apply_pushes(index, pushes)
-        by_table = [[push.rows[at] if push.rows else None for push in pushes] for at in range(len(self.stores))]
-        for position, updates in enumerate(by_table):
-            self._check_room(position, [() if update is None else (update.batch,) for update in updates])
-        for store, updates in zip(self.stores, by_table, strict=True):
-            store.apply_each(updates)
-        for push in pushes:
-            self._pieces.pop(push.command.contributors, None)
-        return self._pass_over_all(index, [push.command for push in pushes])
+        if index == self._part:
+            no_rows = (None,) * len(self.stores)
+            by_table = list(zip(*[rows or no_rows for _, rows in pushes], strict=True))
+            for position, updates in enumerate(by_table):
+                if any(steps := [() if update is None else update.pieces for update in updates]):
+                    self._check_room(position, steps)
+            for store, updates in zip(self.stores, by_table, strict=True):
+                store.apply_each(updates)
+            # Update the pinned views first, so that a reader who sees the new version also finds its views.
+            self._keep_pinned(self.info.steps)
+        return super().apply_pushes(index, pushes)
+
+    def apply_bytes(self, logged_bytes: int) -> int | None:
+        """An open view may copy rows to disk, and expiry scans all rows from time to time."""
+        for store in self.stores:
+            if store.views or store.spec.expire_after_steps:
+                return None
+        return logged_bytes * _ROW_COST
 
     def _sender(self, contributors: int) -> int:
         """Return the key for pending pieces. In an asynchronous model, the pieces of different ranks may interleave."""
         return contributors if self.asynchronous else 0
-
-    @property
-    def asynchronous(self) -> bool:
-        return self.info.create.spec.mode.asynchronous
 
     def _kept_pieces(self) -> list[UpdateRows]:
         return [piece for pieces in list(self._pieces.values()) for piece in list(pieces.values())]
@@ -251,23 +258,6 @@ class TableShard(Shard):
             self._pieces = {}
         super().set_view(view)
 
-    def apply_rows(self, command: UpdateRows, rows: Sequence[Bytes]) -> None:
-        """Advance every store by one step. Raises `MalformedCommand` or `NoRoom` before any change."""
-        spec = self.info.create.spec
-        try:
-            divisor, rates = self._scaling(command)
-            batches = unpack_pieces(spec.tables, self._buckets, rows)
-        except (Refusal, ValueError) as error:
-            raise MalformedCommand(str(error)) from None
-        for position, batch in enumerate(batches):
-            if batch:
-                self._check_room(position, [batch])
-        for store, batch, rate in zip(self.stores, batches, rates, strict=True):
-            if batch is None:
-                store.skip()
-            else:
-                store.apply(batch, divisor, rate)
-
     def _scaling(self, command: UpdateRows) -> tuple[float, Sequence[float]]:
         """Return the divisor of the gradients, and each table's learning rate. Raises `Refusal`."""
         info = self.info
@@ -278,19 +268,6 @@ class TableShard(Shard):
                 divisor *= clip_divisor(command.norm, plan.max_grad_norm)
             self._scaled = info, inputs, (divisor, table_rates(info.create.spec, plan, inputs[-1]))
         return self._scaled[2]
-
-    def pass_over(self, index: int, norm: float | None = None, contributors: int = 0) -> BlockVersion:
-        if index != self._part:
-            return super().pass_over(index, norm, contributors)
-        self._pieces.pop(self._sender(contributors), None)
-        for store in self.stores:
-            store.skip()
-        return self._next_version(norm, contributors)
-
-    def _next_version(self, norm: float | None, contributors: int) -> BlockVersion:
-        # Update the pinned views first, so that a reader who sees the new version also finds its views.
-        self._keep_pinned(self.info.steps)
-        return super().pass_over(self._part, norm, contributors)
 
     def state_digest(self, index: int, version: int, weights: Flat | None) -> bytes:
         if index != self._part:
@@ -376,8 +353,8 @@ class TableShard(Shard):
         return super().weight_bytes() if self.info.create.blocks else 0
 
     def size_bytes(self) -> int:
-        rows = sum(store.memory_bytes for store in self.stores)
-        return super().size_bytes() + rows + sum(len(piece.rows) for piece in self._kept_pieces())
+        size = super().size_bytes() + sum([store.memory_bytes for store in self.stores])
+        return size + sum(len(piece.rows) for piece in self._kept_pieces()) if self._pieces else size
 
 
 def _corrupt(stores: Sequence[RowStore], spill: Path | None) -> str:

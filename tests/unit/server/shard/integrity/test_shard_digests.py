@@ -140,9 +140,10 @@ def test_digest_tracking_is_limited_when_every_digest_differs() -> None:
             view=1,
             digest=digest,
             contributors=1,
+            crc=published.crc,
             encodings=published.encodings,
         )
-        exchange.applied(updated, leading=True)
+        exchange.applied([updated], leading=True)
         assert len(exchange._seen) <= 8
     for version in range(3):
         for block in range(40):
