@@ -5,7 +5,6 @@ The run fails unless the decoded messages, including their payloads, equal the o
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -20,15 +19,11 @@ from paramserver.consensus.transport.sockets import wire
 def through_codec(source: NodeId, envelopes: Sequence[Envelope]) -> Sequence[Envelope]:
     """Encode the envelopes as one frame and decode them. Raises `Violated` if the result differs."""
     data = b"".join(wire.frame_parts(*encode(envelopes)))
-    prefix = wire.decode_prefix(data[: wire.PREFIX_BYTES], bytes_max=len(data))
-    body = memoryview(data)[wire.PREFIX_BYTES :]
-    header = bytes(body[: prefix.header_bytes])
-    prefix.check(header)
-    received = decode(header, body[prefix.header_bytes :], envelopes[0].message.incarnation)
-    dropped: Counter[str] = Counter()
-    parsed = [envelope for part in verified(received, dropped) for envelope in part or ()]
-    if parsed != [_written_out(envelope) for envelope in envelopes] or dropped:
-        raise Violated(f"the codec changed what node {source} sent: {envelopes} became {parsed}, dropped {dropped}")
+    payload_at, size = wire.decode_prefix(data, bytes_max=len(data))
+    payload = memoryview(data)[payload_at:size]
+    parsed = verified(decode(wire.header_of(data, payload_at), payload, envelopes[0].message.incarnation))
+    if parsed != [_written_out(envelope) for envelope in envelopes]:
+        raise Violated(f"the codec changed what node {source} sent: {envelopes} became {parsed}")
     return parsed
 
 

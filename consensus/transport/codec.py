@@ -7,8 +7,7 @@ received bytes. Protobuf objects never leave the encoding modules.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from google.protobuf.message import DecodeError
 
@@ -22,7 +21,7 @@ from paramserver.consensus.transport.interface import (
     SnapshotChunk,
     TransportMessage,
 )
-from paramserver.consensus.transport.messages import Cursor, decode_envelope, encode_envelope, size_of
+from paramserver.consensus.transport.messages import Cursor, decode_envelope, encode_envelope
 from paramserver.consensus.v1 import consensus_pb2 as pb
 
 ENVELOPES_MAX = 4096
@@ -33,20 +32,21 @@ ENTRY_HEADER_BYTES = 32
 """The approximate size of one entry in a frame's header."""
 ROW_BYTES = 40
 """The approximate size of one group's row in a `NodeHeartbeat`."""
-CHECK_BYTES = 4 << 20
-"""The number of bytes that `verified` checks in one step. This is more than most frames hold, and takes under 1 ms."""
 
 
 def carried_bytes(message: TransportMessage) -> int:
     """Return the approximate size of a message's payloads, entry headers and heartbeat rows (one row per group)."""
     if isinstance(message, AppendRequest):
-        return sum(ENTRY_HEADER_BYTES + size_of(entry.payload) for entry in message.entries)
+        size = 0
+        for entry in message.entries:
+            size += ENTRY_HEADER_BYTES + len(entry.payload)
+        return size
     if isinstance(message, NodeHeartbeat):
         return ROW_BYTES * (len(message.rows) + len(message.asleep_rows) + len(message.leaderships))
     if isinstance(message, NodeHeartbeatAnswer):
         rows = len(message.rows) + len(message.differing) + len(message.confirmed)
         return ROW_BYTES * rows + sum(len(row.note) for row in message.rows)
-    return size_of(message.data) if isinstance(message, SnapshotChunk) else 0
+    return len(message.data) if isinstance(message, SnapshotChunk) else 0
 
 
 # --- out ------------------------------------------------------------------------------------------------------------
@@ -67,7 +67,7 @@ def encode(envelopes: Sequence[Envelope]) -> tuple[bytes, list[Payload]]:
 # --- in -------------------------------------------------------------------------------------------------------------
 
 
-def decode(header: bytes, payload: memoryview, incarnation: int) -> tuple[Envelope, ...]:
+def decode(header: bytes, payload: memoryview, incarnation: int) -> list[Envelope]:
     """Return the envelopes of a frame. `incarnation` is the number of times that the sending node has started.
 
     Payload CRCs are checked later by `verified`. Raises `BadFrame`, which names the field and the expected value.
@@ -78,46 +78,25 @@ def decode(header: bytes, payload: memoryview, incarnation: int) -> tuple[Envelo
         raise BadFrame("header: not a Header") from error
     if len(parsed.envelopes) > ENVELOPES_MAX:
         raise BadFrame(f"envelopes: {len(parsed.envelopes)}, expected at most {ENVELOPES_MAX}")
-    entries = sum(len(envelope.append_request.entries) for envelope in parsed.envelopes)
-    if entries > ENTRIES_MAX:
-        raise BadFrame(f"entries: {entries}, expected at most {ENTRIES_MAX}")
-    cursor = Cursor(payload)
-    envelopes = tuple(decode_envelope(envelope, incarnation, cursor) for envelope in parsed.envelopes)
+    cursor, envelopes, entries = Cursor(payload), [], 0
+    for envelope in parsed.envelopes[:]:  # Protobuf makes a list faster than it iterates.
+        entries += len(envelope.append_request.entries)
+        if entries > ENTRIES_MAX:
+            raise BadFrame(f"entries: {entries}, expected at most {ENTRIES_MAX}")
+        envelopes.append(decode_envelope(envelope, incarnation, cursor))
     cursor.done()
     return envelopes
 
 
-# --- checksums ------------------------------------------------------------------------------------------------------
-
-
-def verified(envelopes: Sequence[Envelope], dropped: Counter[str]) -> Iterator[list[Envelope] | None]:
-    """Check the CRCs of all payloads in steps, so that an event loop can do other work in between.
-
-    This generator yields None after every `CHECK_BYTES`. Its last value is the list of intact envelopes. Corrupt
-    envelopes are counted in `dropped`.
-    """
-    good: list[Envelope] = []
-    budget = CHECK_BYTES
+def verified(envelopes: Sequence[Envelope]) -> list[Envelope]:
+    """Return the envelopes whose payloads all match their CRCs."""
+    intact = []
     for envelope in envelopes:
-        sound = True
-        for payload, crc in _payloads(envelope.message):
-            seen, view = 0, memoryview(payload).cast("B")
-            for start in range(0, len(view), CHECK_BYTES):
-                piece = view[start : start + CHECK_BYTES]
-                seen = crc32c(piece, seen)
-                budget -= len(piece)
-                if budget < 0:
-                    budget = CHECK_BYTES
-                    yield None
-            sound = sound and seen == crc
-        if sound:
-            good.append(envelope)
-        else:
-            dropped["payload_damaged"] += 1
-    yield good
-
-
-def _payloads(message: TransportMessage) -> list[tuple[Payload, int]]:
-    if isinstance(message, AppendRequest):
-        return [(entry.payload, entry.crc) for entry in message.entries]
-    return [(message.data, message.crc)] if isinstance(message, SnapshotChunk) else []
+        message = envelope.message
+        matches = not isinstance(message, SnapshotChunk) or crc32c(message.data) == message.crc
+        if isinstance(message, AppendRequest):
+            for entry in message.entries:
+                matches = matches and crc32c(entry.payload) == entry.crc
+        if matches:
+            intact.append(envelope)
+    return intact

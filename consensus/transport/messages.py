@@ -59,10 +59,6 @@ _SNAPSHOT_ID = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 _KINDS = {int(kind): kind for kind in EntryKind}
 
 
-def size_of(payload: Payload) -> int:
-    return payload.nbytes if isinstance(payload, memoryview) else len(payload)
-
-
 # --- out ------------------------------------------------------------------------------------------------------------
 
 
@@ -82,16 +78,11 @@ def encode_envelope(out: pb.Envelope, envelope: Envelope, payloads: list[Payload
         case AppendRequest():
             _encode_append(out.suffix if isinstance(message, Suffix) else out.append_request, message, payloads)
         case AppendResponse():
-            out.append_response.CopyFrom(
-                pb.AppendResponse(
-                    rejected=message.rejected,
-                    match_index=message.match_index,
-                    conflict_index=message.conflict_index,
-                    conflict_term=message.conflict_term,
-                    last_index=message.last_index,
-                    forgetful=message.forgetful,
-                )
-            )
+            response = out.append_response
+            response.SetInParent()
+            response.rejected, response.forgetful = message.rejected, message.forgetful
+            response.match_index, response.last_index = message.match_index, message.last_index
+            response.conflict_index, response.conflict_term = message.conflict_index, message.conflict_term
         case Heartbeat():
             out.heartbeat.CopyFrom(_encode_heartbeat(message))
         case HeartbeatResponse():
@@ -101,7 +92,7 @@ def encode_envelope(out: pb.Envelope, envelope: Envelope, payloads: list[Payload
         case NodeHeartbeatAnswer():
             out.node_heartbeat_answer.CopyFrom(_encode_node_heartbeat_answer(message))
         case SnapshotChunk():
-            size = size_of(message.data)
+            size = len(message.data)
             out.snapshot_chunk.CopyFrom(
                 pb.SnapshotChunk(
                     meta=_encode_meta(message.meta),
@@ -182,7 +173,7 @@ def _encode_append(out: pb.AppendRequest, message: AppendRequest, payloads: list
     out.previous_term = message.previous_term
     out.commit = message.commit
     for entry in message.entries:
-        size = size_of(entry.payload)
+        size = len(entry.payload)
         out.entries.add(term=entry.term, index=entry.index, kind=int(entry.kind), length=size, crc=entry.crc)
         if size:
             payloads.append(entry.payload)
@@ -281,8 +272,9 @@ def decode_envelope(envelope: pb.Envelope, incarnation: int, cursor: Cursor) -> 
 
     `incarnation` is the number of times that the sending node has started.
     """
-    _check_note("note", envelope.note)
-    return Envelope(envelope.group, _decode_body(envelope, incarnation, cursor), envelope.note)
+    if note := envelope.note:
+        _check_note("note", note)
+    return Envelope(envelope.group, _decode_body(envelope, incarnation, cursor), note)
 
 
 def _check_note(name: str, note: bytes) -> None:
@@ -305,7 +297,7 @@ def _decode_body(envelope: pb.Envelope, incarnation: int, cursor: Cursor) -> Tra
                 previous_index=request.previous_index,
                 previous_term=request.previous_term,
                 commit=request.commit,
-                entries=tuple(_decode_entry(entry, cursor) for entry in request.entries),
+                entries=_decode_entries(request.entries[:], cursor),
             )
         case "append_response":
             answer = envelope.append_response
@@ -500,11 +492,14 @@ def _decode_leaderships(name: str, numbers: Sequence[int]) -> tuple[Leadership, 
     return tuple(zip(each, each, each, each, strict=True))
 
 
-def _decode_entry(entry: pb.EntryHeader, cursor: Cursor) -> Entry:
-    kind = _KINDS.get(entry.kind)
-    if kind is None:
-        raise BadFrame(f"entries.kind: {entry.kind}, expected one of {sorted(_KINDS)}")
-    return Entry(entry.term, entry.index, kind, cursor.take(entry.length), entry.crc)
+def _decode_entries(headers: Sequence[pb.EntryHeader], cursor: Cursor) -> tuple[Entry, ...]:
+    entries = []
+    for header in headers:
+        kind = _KINDS.get(header.kind)
+        if kind is None:
+            raise BadFrame(f"entries.kind: {header.kind}, expected one of {sorted(_KINDS)}")
+        entries.append(Entry(header.term, header.index, kind, cursor.take(header.length), header.crc))
+    return tuple(entries)
 
 
 def _snapshot_id(text: str) -> str:

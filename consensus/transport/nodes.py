@@ -121,12 +121,14 @@ class NodeTransport:
         link = self._links.get(node)
         if link is None:
             self.dropped["no_such_peer"] += len(envelopes)
-            return
-        link.send(channel, envelopes)
+        elif not link.up:
+            self.dropped["peer_not_connected"] += len(envelopes)
+        else:
+            link.senders[channel].send(envelopes)
 
     def has_backlog(self, node: NodeId) -> bool:
         link = self._links.get(node)
-        return link is not None and len(link.queue_for(Channel.BULK)) > 0
+        return link is not None and link.senders[Channel.BULK].queue.size_bytes > 0
 
     # --- start and end ----------------------------------------------------------------------------------------------
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 
 import grpc
 import grpc.aio
@@ -20,11 +20,11 @@ from paramserver.consensus.transport.errors import BadFrame
 from paramserver.consensus.transport.grpc.arguments import OpenChannel, client_arguments
 from paramserver.consensus.transport.grpc.introduction import Introductions
 from paramserver.consensus.transport.grpc.service import SERVICE
-from paramserver.consensus.transport.interface import Channel, Envelope
+from paramserver.consensus.transport.interface import Channel
 from paramserver.consensus.transport.options import TransportOptions
 from paramserver.consensus.transport.queues import SendQueue
 from paramserver.consensus.transport.security import Security
-from paramserver.consensus.transport.sockets.link import FrameLink
+from paramserver.consensus.transport.sockets.sender import FrameSender
 from paramserver.consensus.transport.sockets.wire import Origin
 from paramserver.consensus.v1 import consensus_pb2 as pb
 
@@ -63,15 +63,15 @@ class PeerLink:
         self._dropped = dropped
         self._security = security
         self._changed = changed
-        self._queues = {
+        queues = {
             Channel.CONTROL: SendQueue(
                 envelopes_max=options.control_queue_envelopes, bytes_max=options.control_queue_bytes
             ),
             Channel.BULK: SendQueue(envelopes_max=options.bulk_queue_envelopes, bytes_max=options.bulk_queue_bytes),
         }
         self._channel: grpc.aio.Channel | None = None
-        self._links = {
-            channel: FrameLink(
+        self.senders = {
+            channel: FrameSender(
                 channel,
                 node=node,
                 origin=origin,
@@ -82,8 +82,9 @@ class PeerLink:
                 where=self._frames_address,
                 uuid=lambda: introductions.known(node) or bytes(16),
             )
-            for channel, queue in self._queues.items()
+            for channel, queue in queues.items()
         }
+        """The sending end of each channel, which has its own queue and connection."""
         self._as_told = False
         self._logged_refusal = ""
         self._task: asyncio.Task[None] | None = None
@@ -113,18 +114,6 @@ class PeerLink:
                 return (await self._introduce(channel, self._options.introduce_ms / 2000)).life
             except grpc.aio.AioRpcError as error:
                 return None if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED else b""
-
-    # --- sending ----------------------------------------------------------------------------------------------------
-
-    def queue_for(self, channel: Channel) -> SendQueue:
-        """Return the channel's queue. Each channel has its own queue and connection."""
-        return self._queues[channel]
-
-    def send(self, channel: Channel, envelopes: Sequence[Envelope]) -> None:
-        if not self.up:
-            self._dropped["peer_not_connected"] += len(envelopes)
-            return
-        self._dropped["send_queue_full"] += self.queue_for(channel).put(envelopes)
 
     # --- connecting -------------------------------------------------------------------------------------------------
 
@@ -200,8 +189,8 @@ class PeerLink:
         self._make_channel()
 
     def _down(self) -> None:
-        for queue in self._queues.values():
-            self._dropped["connection_lost"] += queue.clear()
+        for sender in self.senders.values():
+            self._dropped["connection_lost"] += sender.queue.clear()
         if self.up:
             self.up = False
             self._changed(False)
@@ -210,7 +199,7 @@ class PeerLink:
         """Open the control connection, and serve it until it breaks."""
         if not await self._introduced():
             return
-        control, bulk = self._links[Channel.CONTROL], self._links[Channel.BULK]
+        control, bulk = self.senders[Channel.CONTROL], self.senders[Channel.BULK]
         connection = await control.dial()
         self.up = True
         self._sign_of_life.clear()

@@ -5,9 +5,8 @@ The queue preserves order. When it is full, it drops new envelopes as if the net
 
 from __future__ import annotations
 
-import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 from paramserver.consensus.transport.codec import carried_bytes
 from paramserver.consensus.transport.interface import Envelope
@@ -23,29 +22,20 @@ class SendQueue:
         self._envelopes_max = envelopes_max
         self._bytes_max = bytes_max
         self._waiting: deque[tuple[Envelope, int]] = deque()
-        self._bytes = 0
-        self._wake = asyncio.Event()
-        self.bypass: Callable[[], None] | None = None
-        """Sends queued envelopes at once, without waking the sender. It is set while the sender is idle."""
-
-    def __len__(self) -> int:
-        return len(self._waiting)
+        self.size_bytes = 0
+        """The size charged for the queued envelopes. It is 0 only if the queue is empty."""
 
     def put(self, envelopes: Sequence[Envelope]) -> int:
         """Queue the envelopes, and return how many were dropped because the queue is full."""
         lost = 0
         for envelope in envelopes:
             size = ENVELOPE_BYTES + len(envelope.note) + carried_bytes(envelope.message)
-            over = self._bytes + size > self._bytes_max and self._waiting
+            over = self.size_bytes + size > self._bytes_max and self._waiting
             if over or len(self._waiting) >= self._envelopes_max:
                 lost += 1
                 continue
             self._waiting.append((envelope, size))
-            self._bytes += size
-        if self.bypass is not None and not self._wake.is_set():
-            self.bypass()
-        if self._waiting:
-            self._wake.set()
+            self.size_bytes += size
         return lost
 
     def take(self, *, envelopes_max: int, bytes_max: int) -> list[Envelope]:
@@ -58,23 +48,13 @@ class SendQueue:
             if taken and total > bytes_max:
                 break
             self._waiting.popleft()
-            self._bytes -= size
+            self.size_bytes -= size
             taken.append(envelope)
-        if not self._waiting:
-            self._wake.clear()
         return taken
-
-    def wake(self) -> None:
-        """Make `wait` return although nothing was queued."""
-        self._wake.set()
-
-    async def wait(self) -> None:
-        await self._wake.wait()
 
     def clear(self) -> int:
         """Discard all queued envelopes, and return their number."""
         count = len(self._waiting)
         self._waiting.clear()
-        self._bytes = 0
-        self._wake.clear()
+        self.size_bytes = 0
         return count

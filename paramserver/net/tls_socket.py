@@ -26,6 +26,10 @@ RECORD_BYTES = 16 << 10
 """The maximum size of a TLS record. Buffers that fit in one record are joined before they are encrypted."""
 WHOLE_BYTES = 512 << 10
 """The most bytes that one call encrypts, or that are received before they are decrypted."""
+BURST_BYTES = 128 << 10
+"""The most bytes that a read takes without waiting for them, once the connection has received more than a record."""
+_WAIT_ALL, _DONT_WAIT = int(socket.MSG_WAITALL), int(socket.MSG_DONTWAIT)
+"""The flags as plain integers, because each operation on an `IntFlag` runs Python code."""
 _DELEGATED = "getsockopt setblocking settimeout gettimeout fileno getsockname getpeername shutdown close"
 """The methods of the plain socket that a `TlsSocket` has too. None of them transfers data."""
 
@@ -63,9 +67,9 @@ class TlsSocket:
     # --- Receiving
 
     def recv_into(self, buffer: Buffer, nbytes: int = 0, flags: int = 0) -> int:
-        into = memoryview(buffer).cast("B")
-        at = self._decrypt(into)
-        while at < len(into) and (not at or flags & socket.MSG_WAITALL):
+        into, flags = memoryview(buffer).cast("B"), int(flags)
+        at = self._decrypt(into, flags)
+        while at < len(into) and (not at or flags & _WAIT_ALL):
             try:
                 if not self._receive(len(into) - at, flags):
                     break
@@ -73,7 +77,7 @@ class TlsSocket:
                 if at:
                     break
                 raise
-            at += self._decrypt(into[at:])
+            at += self._decrypt(into[at:], flags)
         return at
 
     def _receive(self, wanted: int, flags: int) -> int:
@@ -81,8 +85,8 @@ class TlsSocket:
         # With MSG_WAITALL, request only bytes that are certain to arrive. OpenSSL may already hold almost one complete
         # record of the wanted data, so request one record less.
         surely = wanted - RECORD_BYTES
-        if surely <= 0 or not flags & socket.MSG_WAITALL:
-            surely, flags = len(self._received), flags & ~socket.MSG_WAITALL
+        if surely <= 0 or not flags & _WAIT_ALL:
+            surely, flags = len(self._received), flags & ~_WAIT_ALL
         elif len(self._received) < WHOLE_BYTES:
             self._received = memoryview(bytearray(WHOLE_BYTES))
         count = self._connection.recv_into(self._received[:surely], 0, flags)
@@ -92,9 +96,11 @@ class TlsSocket:
             with self._entered:
                 feed(self._received[:count])
             self._starved = False
+        if count == len(self._received) < BURST_BYTES:
+            self._received = memoryview(bytearray(BURST_BYTES))
         return count
 
-    def _decrypt(self, into: memoryview) -> int:
+    def _decrypt(self, into: memoryview, flags: int) -> int:
         """Decrypt as much buffered data as fits in `into`, and return the number of bytes."""
         if self._starved or not into:
             return 0
@@ -103,8 +109,8 @@ class TlsSocket:
             with self._entered:
                 at = self._direct.read(into)
         else:
-            # Small reads skip `_turn`, so that an event loop never waits while another thread decrypts a large buffer.
-            turn = _turn if len(into) > RECORD_BYTES else contextlib.nullcontext()
+            # An event loop must not wait while another thread decrypts a large buffer, so its reads skip `_turn`.
+            turn = _turn if len(into) > RECORD_BYTES and not flags & _DONT_WAIT else contextlib.nullcontext()
             with turn, self._entered, contextlib.suppress(ssl.SSLWantReadError):
                 while at < len(into) and (count := cast(int, self.tls.read(len(into) - at, into[at:]))):
                     at += count

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from paramserver.common.allocator import give_back_free_memory
 from paramserver.consensus.transport.options import TransportOptions
-from paramserver.consensus.transport.sockets.threads import AHEAD
+from paramserver.consensus.transport.sockets.reader import AHEAD
 from paramserver.server.catalogue.models.footprint import PROCESS_BYTES, gigabytes
 from paramserver.server.config import FOLLOWER_BEHIND_BYTES, NodeConfig
 

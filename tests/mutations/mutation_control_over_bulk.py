@@ -3,8 +3,7 @@
 import pytest
 
 from paramserver.consensus.transport.interface import Channel
-from paramserver.consensus.transport.peer import PeerLink
-from paramserver.consensus.transport.queues import SendQueue
+from paramserver.consensus.transport.nodes import NodeTransport
 
 NAME = "control_over_bulk"
 HAZARD = "30: heartbeats stuck behind a large entry start elections"
@@ -16,7 +15,7 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    def queue_for(self: PeerLink, channel: Channel) -> SendQueue:
-        return self._queues[Channel.BULK]
-
-    monkeypatch.setattr(PeerLink, "queue_for", queue_for)
+    send = NodeTransport.send
+    monkeypatch.setattr(
+        NodeTransport, "send", lambda self, node, _, envelopes: send(self, node, Channel.BULK, envelopes)
+    )

@@ -17,13 +17,14 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import NodeId, Payload
 from paramserver.consensus.transport.errors import BadFrame
 from paramserver.consensus.transport.interface import Channel
-from paramserver.consensus.transport.messages import number, size_of
+from paramserver.consensus.transport.messages import number
 
 VERSION = 1
 _HELLO = struct.Struct("<4sHH16sI16sQI16s")
 _VERDICT = struct.Struct("<4sHBBHH")
 _PREFIX = struct.Struct("<2sBBII")
 _CRC = struct.Struct("<I")
+_CRC_AT = _PREFIX.size
 _HELLO_MAGIC, _VERDICT_MAGIC, _FRAME_MAGIC = b"PSNH", b"PSNV", b"PF"
 HELLO_BYTES = _HELLO.size + _CRC.size
 VERDICT_BYTES = _VERDICT.size + _CRC.size
@@ -52,22 +53,6 @@ class PeerHello:
     origin: Origin
     to_node: NodeId
     to_uuid: bytes
-
-
-@dataclass(frozen=True, slots=True)
-class Prefix:
-    """The fixed-size start of a frame. `header_crc` covers the preceding prefix bytes and the header."""
-
-    kind: int
-    header_bytes: int
-    payload_bytes: int
-    header_crc: int
-    seed: int
-    """The CRC of the prefix bytes before `header_crc`. `check` continues this CRC over the header."""
-
-    def check(self, header: bytes | memoryview) -> None:
-        if crc32c(header, self.seed) != self.header_crc:
-            raise BadFrame("frame: the CRC of its header does not match")
 
 
 # --- opening --------------------------------------------------------------------------------------------------------
@@ -148,22 +133,22 @@ def beat() -> bytes:
 def frame_parts(header: bytes, payloads: Sequence[Payload]) -> list[memoryview]:
     """Return the buffers of a frame for one scatter-gather write. Large payloads are not copied."""
     parts: list[memoryview] = []
-    small: list[Payload] = [_head(FRAME, header, sum(map(size_of, payloads)))]
+    small: list[Payload] = [_head(FRAME, header, sum(map(len, payloads)))]
     for payload in payloads:
-        if size_of(payload) < JOIN_BYTES:
+        if len(payload) < JOIN_BYTES:
             small.append(payload)
             continue
         if small:
             parts.append(memoryview(b"".join(small)))
             small = []
-        parts.append(memoryview(payload).cast("B"))
+        parts.append(memoryview(payload))
     if small:
         parts.append(memoryview(b"".join(small)))
     return parts
 
 
-def decode_prefix(data: bytes, *, bytes_max: int) -> Prefix:
-    """Decode and validate the prefix of a frame. Raises `BadFrame`."""
+def decode_prefix(data: Payload, *, bytes_max: int) -> tuple[int, int]:
+    """Return the offset of the payloads and the size of the frame that starts `data`. Raises `BadFrame`."""
     magic, kind, reserved, header_bytes, payload_bytes = _PREFIX.unpack_from(data)
     if magic != _FRAME_MAGIC or reserved:
         raise BadFrame(f"frame: begins with {data[:4].hex()}, expected {_FRAME_MAGIC.hex()}, a kind and 0")
@@ -173,9 +158,12 @@ def decode_prefix(data: bytes, *, bytes_max: int) -> Prefix:
         raise BadFrame("frame: the header is missing")
     if header_bytes + payload_bytes > (0 if kind == BEAT else bytes_max):
         raise BadFrame(f"frame: {header_bytes + payload_bytes} bytes, expected at most {bytes_max}, and none in a beat")
-    prefix = Prefix(
-        kind, header_bytes, payload_bytes, _CRC.unpack_from(data, _PREFIX.size)[0], crc32c(data[: _PREFIX.size])
-    )
-    if kind == BEAT:
-        prefix.check(b"")
-    return prefix
+    return PREFIX_BYTES + header_bytes, PREFIX_BYTES + header_bytes + payload_bytes
+
+
+def header_of(frame: Payload, payload_at: int) -> bytes:
+    """Return a frame's header, which is empty in a keepalive. Raises `BadFrame` if the prefix or header is corrupt."""
+    header = bytes(frame[PREFIX_BYTES:payload_at])
+    if _CRC.unpack_from(frame, _CRC_AT)[0] != crc32c(header, crc32c(frame[:_CRC_AT])):
+        raise BadFrame("frame: the CRC of its header does not match")
+    return header

@@ -1,7 +1,6 @@
 """The frame codec: valid messages round-trip, and malformed input is rejected."""
 
 import random
-from collections import Counter
 from collections.abc import Sequence
 
 import pytest
@@ -36,7 +35,6 @@ from paramserver.consensus.core.interface import (
     VoteResponse,
 )
 from paramserver.consensus.transport.codec import (
-    CHECK_BYTES,
     ENTRY_HEADER_BYTES,
     ROW_BYTES,
     carried_bytes,
@@ -128,16 +126,14 @@ NODE_MESSAGES = [
 """Node-level messages, which belong to no group."""
 
 
-def received(envelopes: Sequence[Envelope]) -> tuple[Envelope, ...]:
+def received(envelopes: Sequence[Envelope]) -> list[Envelope]:
     header, payloads = encode(envelopes)
     return decode(header, memoryview(b"".join(payloads)), INCARNATION)
 
 
 def round_trip(envelopes: Sequence[Envelope]) -> list[Envelope]:
     """Encode and decode the envelopes, and return those that pass the checksum test."""
-    *_, last = verified(received(envelopes), Counter())
-    assert last is not None
-    return last
+    return verified(received(envelopes))
 
 
 @pytest.mark.parametrize("message", MESSAGES, ids=lambda message: type(message).__name__)
@@ -185,22 +181,23 @@ def test_memoryview_payload_is_encoded_without_copying() -> None:
 
 
 def test_corrupt_payload_drops_only_its_message() -> None:
-    """One of three messages in a frame has a flipped bit. It is counted as dropped, and the other two are delivered."""
+    """One of three messages in a frame has a flipped bit. It is dropped, and the other two are delivered."""
     header, payloads = encode([Envelope(1, MESSAGES[0]), Envelope(1, ENTRIES), Envelope(1, BEAT)])
     payload = bytearray(b"".join(payloads))
     payload[-1] ^= 1
-    dropped: Counter[str] = Counter()
-    *_, good = verified(decode(header, memoryview(payload), INCARNATION), dropped)
+    good = verified(decode(header, memoryview(payload), INCARNATION))
     assert good == [Envelope(1, MESSAGES[0]), Envelope(1, BEAT)]
-    assert dropped == {"payload_damaged": 1}
 
 
-def test_large_payload_is_verified_incrementally() -> None:
-    payload = random.Random(1).randbytes(3 * CHECK_BYTES + 5)
-    sent = AppendRequest(**BASE, previous_index=4, previous_term=3, commit=2, entries=(entry(5, payload),))
-    steps = list(verified(received([Envelope(1, sent)]), Counter()))
-    assert steps.count(None) >= 2
-    assert steps[-1] == [Envelope(1, sent)]
+@pytest.mark.parametrize("corrupt", [0, 4, 5, 5 << 20, -1])
+def test_every_payload_of_an_append_is_verified_completely(corrupt: int) -> None:
+    entries = (entry(5, b"first"), entry(6, random.Random(1).randbytes(9 << 20)))
+    sent = [Envelope(1, AppendRequest(**BASE, previous_index=4, previous_term=3, commit=2, entries=entries))]
+    header, payloads = encode(sent)
+    payload = bytearray(b"".join(payloads))
+    assert len(verified(decode(header, memoryview(payload), INCARNATION))) == 1
+    payload[corrupt] ^= 1
+    assert not verified(decode(header, memoryview(payload), INCARNATION))
 
 
 # --- bad input ------------------------------------------------------------------------------------------------------
@@ -296,7 +293,7 @@ def test_malformed_frame_error_names_invalid_field(data: tuple[bytes, bytes], ex
 def decode_or_reject(header: bytes, payload: bytes) -> None:
     """Decode and verify a frame, and ignore only TransportError."""
     try:
-        list(verified(decode(header, memoryview(payload), INCARNATION), Counter()))
+        verified(decode(header, memoryview(payload), INCARNATION))
     except TransportError:
         pass
 

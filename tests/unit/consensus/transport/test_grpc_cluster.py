@@ -12,7 +12,7 @@ from paramserver.consensus.core.interface import AppendRequest, Entry, EntryKind
 from paramserver.consensus.core.raft import RaftConfig
 from paramserver.consensus.runtime.interface import Committed
 from paramserver.consensus.transport.interface import Channel, Envelope
-from paramserver.consensus.transport.sockets.threads import FrameReader
+from paramserver.consensus.transport.sockets.reader import FrameReader
 from tests.unit.consensus.transport.full_nodes import PATIENT, FullCluster, FullNode
 from tests.unit.consensus.transport.network import until
 
@@ -81,19 +81,19 @@ def test_a_node_that_fell_behind_catches_up_by_snapshot(tmp_path: Path) -> None:
 
 
 class BulkBlocker:
-    """Stops the given nodes from reading their bulk connections between `hold` and `release`."""
+    """Stops the given nodes from reading large frames on their bulk connections between `hold` and `release`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self._nodes: set[NodeId] = set()
         self._free = threading.Event()
-        real = FrameReader._frame
+        real = FrameReader._receive_blocking
 
         def frame(reader: FrameReader) -> None:
-            if int(reader.name.split()[-1]) in self._nodes:
+            if reader.hello.to_node in self._nodes:
                 self._free.wait()
             real(reader)
 
-        monkeypatch.setattr(FrameReader, "_frame", frame)
+        monkeypatch.setattr(FrameReader, "_receive_blocking", frame)
 
     def hold(self, *nodes: NodeId) -> None:
         self._nodes |= set(nodes)

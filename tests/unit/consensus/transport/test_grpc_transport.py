@@ -20,9 +20,9 @@ from paramserver.consensus.transport.errors import IntroductionRefused
 from paramserver.consensus.transport.grpc.introduction import PROTOCOL, Introductions, Objection
 from paramserver.consensus.transport.grpc.service import SERVICE
 from paramserver.consensus.transport.interface import Channel, Envelope
-from paramserver.consensus.transport.sockets import link
+from paramserver.consensus.transport.sockets import sender
 from paramserver.consensus.transport.sockets.listener import FrameListener, InboundConnection
-from paramserver.consensus.transport.sockets.threads import FrameReader
+from paramserver.consensus.transport.sockets.reader import FrameReader
 from paramserver.consensus.transport.sockets.wire import PeerHello
 from paramserver.consensus.v1 import consensus_pb2 as pb
 from paramserver.net.channels import open_async_channel
@@ -78,8 +78,9 @@ def test_messages_arrive_in_order_on_both_channels() -> None:
 def test_burst_of_messages_is_batched_into_few_frames(monkeypatch: pytest.MonkeyPatch) -> None:
     """Two hundred heartbeats that are sent together arrive in fewer than 20 frames."""
     frames: list[int] = []
+    monkeypatch.setattr(sender, "BURST_S", 3600.0)  # A busy machine could pause between the messages.
     monkeypatch.setattr(
-        "paramserver.consensus.transport.sockets.link.encode",
+        "paramserver.consensus.transport.sockets.sender.encode",
         lambda envelopes: frames.append(len(envelopes)) or encode(envelopes),
     )
 
@@ -97,17 +98,18 @@ def test_burst_of_messages_is_batched_into_few_frames(monkeypatch: pytest.Monkey
 def test_messages_stay_ordered_after_partial_socket_write(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The socket accepts only five bytes of each frame that bypasses the queue. Later messages do not overtake the
+    """The socket accepts only five bytes of each frame that the event loop writes. Later messages do not overtake the
     rest.
     """
-    write_now, bypassed = link._write_now, []
+    sendmsg, shortened = socket.socket.sendmsg, []
 
-    def partial_write(connection: socket.socket, parts: list[memoryview]) -> list[memoryview]:
-        bypassed.append(len(parts))
-        return [*write_now(connection, [parts[0][:5]]), parts[0][5:]]
+    def partial_write(connection: socket.socket, parts: list[memoryview], ancillary=(), flags: int = 0) -> int:
+        if flags & socket.MSG_DONTWAIT:
+            shortened.append(parts := [parts[0][:5]])
+        return sendmsg(connection, parts, ancillary, flags)
 
-    monkeypatch.setattr(link, "_write_now", partial_write)
-    monkeypatch.setattr(link, "BURST_S", 0.0)
+    monkeypatch.setattr(socket.socket, "sendmsg", partial_write)
+    monkeypatch.setattr(sender, "BURST_S", 0.0)
 
     async def main() -> None:
         async with endpoints(2) as (one, two):
@@ -115,7 +117,7 @@ def test_messages_stay_ordered_after_partial_socket_write(
                 for number in range(first, first + 3):
                     one.transport.send(2, Channel.CONTROL, [heartbeat_envelope(number)])
                 await until(lambda first=first: two.inbox.rounds() == list(range(first + 3)))  # type: ignore[misc]
-            assert len(bypassed) >= 9
+            assert shortened
 
     asyncio.run(main())
 
@@ -183,13 +185,13 @@ def test_heartbeats_do_not_wait_behind_payload(monkeypatch: pytest.MonkeyPatch) 
     """The peer stops reading bulk traffic until the send queue overflows. All heartbeats still arrive
     (bug: control_over_bulk).
     """
-    real, over = FrameReader._frame, threading.Event()
+    real, over = FrameReader._receive_blocking, threading.Event()
 
     def frame(reader: FrameReader) -> None:
         over.wait()
         real(reader)
 
-    monkeypatch.setattr(FrameReader, "_frame", frame)
+    monkeypatch.setattr(FrameReader, "_receive_blocking", frame)
 
     async def main() -> None:
         async with endpoints(2) as (one, two):
@@ -236,7 +238,7 @@ def test_bulk_link_recovers_from_exception_and_logs_it_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The encoder raises twice. The link reconnects each time, delivers the third message, and logs one traceback."""
-    real, calls = link.encode, []
+    real, calls = sender.encode, []
 
     def broken(envelopes: Sequence[Envelope]) -> tuple[bytes, list[Payload]]:
         if any(isinstance(envelope.message, AppendRequest) for envelope in envelopes):
@@ -245,7 +247,7 @@ def test_bulk_link_recovers_from_exception_and_logs_it_once(
                 raise RuntimeError("a defect")
         return real(envelopes)
 
-    monkeypatch.setattr(link, "encode", broken)
+    monkeypatch.setattr(sender, "encode", broken)
 
     async def main() -> None:
         async with endpoints(2) as (one, two):

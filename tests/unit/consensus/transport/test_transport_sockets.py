@@ -12,20 +12,23 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 
-import numpy as np
 import pytest
 from crc32c import crc32c
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from paramserver.consensus.buffers import ALIGNMENT, LARGE_BYTES, LARGE_OFFSET, PAGE_BYTES, address_of
 from paramserver.consensus.transport.codec import encode
 from paramserver.consensus.transport.errors import BadFrame
 from paramserver.consensus.transport.interface import Channel, Envelope
 from paramserver.consensus.transport.options import TransportOptions
+from paramserver.consensus.transport.sockets import reader as reader_module
 from paramserver.consensus.transport.sockets import wire
 from paramserver.consensus.transport.sockets.listener import UNKNOWN_MAX, InboundConnection
-from paramserver.consensus.transport.sockets.threads import ALIGNMENT, FrameReader, FrameSender
+from paramserver.consensus.transport.sockets.reader import SMALL_FRAMES, FrameParser, FrameReader
+from paramserver.consensus.transport.sockets.threads import LOOP_BYTES_MAX
 from paramserver.consensus.transport.sockets.wire import Origin, PeerHello
+from paramserver.consensus.transport.sockets.writer import SocketWriter
 from tests.unit.consensus.transport.network import CLUSTER, FAST, Endpoint, MockIdentity, addresses, endpoints, until
 from tests.unit.consensus.transport.sockets_helpers import append, heartbeat_envelope
 from tests.unit.seeded import SEEDED
@@ -316,13 +319,13 @@ def test_invalid_frame_closes_only_its_connection(channel: Channel, data: bytes)
 def test_frame_length_is_validated_before_allocation(monkeypatch: pytest.MonkeyPatch) -> None:
     """Frames that declare an oversized payload, up to 4 GiB, are rejected without allocating a buffer for them."""
     allocated: list[int] = []
-    real = FrameReader._exactly
+    real = reader_module.payload_buffer
 
-    def noted(self: FrameReader, length: int, *, aligned: int = 0) -> memoryview:
-        allocated.append(length)
-        return real(self, length, aligned=aligned)
+    def noted(size: int, header_bytes: int) -> memoryview:
+        allocated.append(size)
+        return real(size, header_bytes)
 
-    monkeypatch.setattr(FrameReader, "_exactly", noted)
+    monkeypatch.setattr(reader_module, "payload_buffer", noted)
 
     async def main() -> None:
         async with single_node() as one:
@@ -333,43 +336,45 @@ def test_frame_length_is_validated_before_allocation(monkeypatch: pytest.MonkeyP
                     await peer.ended()
             async with raw_connection(one) as peer:
                 await peer.accepted()
-                await peer.send_bytes(frame(heartbeat_envelope(1)))
-                await until(lambda: one.inbox.rounds() == [1])
-            assert {length for length in allocated if length != wire.PREFIX_BYTES} == {len(HEADER)}
+                await peer.send_bytes(frame(append(1, b"valid")))
+                await until(lambda: len(one.inbox.envelopes) == 1)
+            assert allocated == [len(b"valid")]
 
     asyncio.run(main())
 
 
-def test_received_payload_is_aligned() -> None:
-    """Payloads are aligned whatever the header's length, because updates from unaligned arrays are slower."""
+@pytest.mark.parametrize(("size", "unit", "offset"), [(4096, ALIGNMENT, 0), (LARGE_BYTES, PAGE_BYTES, LARGE_OFFSET)])
+def test_received_payload_is_aligned(size: int, unit: int, offset: int) -> None:
+    """Whatever the header's length, payloads are aligned for updates, and large ones also for the log's direct I/O."""
 
     async def main() -> None:
         async with single_node() as one, raw_connection(one) as peer:
             await peer.accepted()
-            sent = [append(10**power, bytes(4096)) for power in range(12)]
+            sent = [append(10**power, bytes(size)) for power in range(12)]
             await peer.send_bytes(b"".join(frame(each) for each in sent))
             await until(lambda: len(one.inbox.envelopes) == len(sent))
             held = [envelope.message.entries[0].payload for _, envelope in one.inbox.envelopes]
-            assert {np.frombuffer(payload, np.uint8).ctypes.data % ALIGNMENT for payload in held} == {0}
+            assert {address_of(payload) % unit for payload in held} == {offset}
         assert len({len(encode([each])[0]) for each in sent}) > 1
 
     asyncio.run(main())
 
 
-def test_pending_small_frames_are_read_in_one_loop_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("channel", Channel)
+def test_pending_small_frames_are_read_in_one_loop_iteration(channel: Channel, monkeypatch: pytest.MonkeyPatch) -> None:
     """One read callback handles a complete frame, or several. A heartbeat therefore waits only once for a busy loop."""
     turns: list[bool] = []
-    receive = InboundConnection._receive
+    receive = FrameReader._receive
 
-    def counted(self: InboundConnection) -> None:
-        turns.append(self._hello is not None)
-        receive(self)
+    def counted(self: FrameReader) -> None:
+        receive(self)  # A read that finds nothing raises, and is not counted.
+        turns.append(True)
 
-    monkeypatch.setattr(InboundConnection, "_receive", counted)
+    monkeypatch.setattr(FrameReader, "_receive", counted)
 
     async def main() -> None:
         async with single_node() as one, raw_connection(one) as peer:
-            await peer.accepted(replace(GOOD, channel=Channel.CONTROL))
+            await peer.accepted(replace(GOOD, channel=channel))
             for round_ in (1, 2, 3):
                 await peer.send_bytes(frame(heartbeat_envelope(round_)))
                 await until(lambda round_=round_: one.inbox.rounds() == list(range(1, round_ + 1)))
@@ -379,6 +384,69 @@ def test_pending_small_frames_are_read_in_one_loop_iteration(monkeypatch: pytest
             )
             await until(lambda: one.inbox.rounds() == list(range(1, 7)))
             assert sum(turns) == 4
+
+    asyncio.run(main())
+
+
+@pytest.fixture
+def on_loop(monkeypatch: pytest.MonkeyPatch) -> list[bool]:
+    """For each frame that is received, whether the event loop decoded it."""
+    decode, seen = FrameParser._decode, []
+
+    def noted(self: FrameParser, frame: memoryview, payload_at: int) -> None:
+        seen.append(threading.current_thread() is threading.main_thread())
+        decode(self, frame, payload_at)
+
+    monkeypatch.setattr(FrameParser, "_decode", noted)
+    return seen
+
+
+def test_thread_reads_large_frames_and_returns_the_connection(on_loop: list[bool]) -> None:
+    """Large frames alternate with series of small ones. Each passes the connection to the thread and back, in order."""
+    sizes = [100, LOOP_BYTES_MAX, *[100] * SMALL_FRAMES, 100] * 3
+
+    async def main() -> None:
+        async with single_node() as one, raw_connection(one) as peer:
+            await peer.accepted()
+            sent = [append(index, bytes(size)) for index, size in enumerate(sizes, start=1)]
+            for count, envelope in enumerate(sent, start=1):
+                await peer.send_bytes(frame(envelope))
+                await until(lambda count=count: len(one.inbox.envelopes) == count)
+            assert [envelope for _, envelope in one.inbox.envelopes] == sent
+            assert on_loop == [True, False, *[False] * SMALL_FRAMES, True] * 3
+
+    asyncio.run(main())
+
+
+def test_thread_reads_a_frame_that_arrives_slowly(on_loop: list[bool]) -> None:
+    """The loop is not woken for every packet of a low-bandwidth link."""
+    data = frame(append(1, bytes(20_000)))
+
+    async def main() -> None:
+        async with single_node() as one, raw_connection(one) as peer:
+            await peer.accepted()
+            reader = one.transport._listener._peers[2, Channel.BULK]._reader
+            for at in range(0, len(data), 1000):
+                reader.quiet_checks = 1
+                await peer.send_bytes(data[at : at + 1000])
+                await until(lambda: not reader.quiet_checks or not reader._watching)
+            await until(lambda: len(one.inbox.envelopes) == 1)
+            assert on_loop == [False]
+
+    asyncio.run(main())
+
+
+def test_invalid_frame_after_a_large_one_closes_the_connection() -> None:
+    """The thread finds the invalid frame. The messages before it are delivered, and the one after it is not."""
+
+    async def main() -> None:
+        async with single_node() as one, raw_connection(one) as peer:
+            await peer.accepted()
+            before = frame(append(1, bytes(LOOP_BYTES_MAX))) + frame(heartbeat_envelope(1))
+            await peer.send_bytes(before + BAD["a damaged header"] + frame(heartbeat_envelope(2)))
+            await peer.ended()
+            await until(lambda: one.transport.dropped["bad_frame"] == 1)
+            assert (len(one.inbox.envelopes), one.inbox.rounds()) == (2, [1])
 
     asyncio.run(main())
 
@@ -483,9 +551,9 @@ def test_broken_socket_stays_open_until_sender_is_closed() -> None:
         here, there = socket.socketpair()
         there.close()
         broken = asyncio.Event()
-        sender = FrameSender(here, room=lambda: None, broken=broken.set)
-        thread = next(running for running in threading.enumerate() if running.name == "bulk sender")
+        sender, earlier = SocketWriter(here, room=lambda: None, broken=broken.set), set(threading.enumerate())
         sender.send([memoryview(b"a frame")])
+        (thread,) = set(threading.enumerate()) - earlier
         await broken.wait()
         await asyncio.to_thread(thread.join, 0.1)
         assert here.fileno() >= 0
@@ -576,7 +644,7 @@ def black_hole(monkeypatch: pytest.MonkeyPatch, is_silent: Callable[[InboundConn
         if self._hello is None or not is_silent(self):
             real(self)
         else:
-            self._read(False)
+            self._reader._unwatch()
 
     monkeypatch.setattr(InboundConnection, "_watch", watch)
 
@@ -640,8 +708,8 @@ def test_corrupt_hello_or_frame_header_is_rejected(data: bytes, bit: int) -> Non
 
 
 def read(data: bytes) -> None:
-    prefix = wire.decode_prefix(data[: wire.PREFIX_BYTES], bytes_max=1 << 20)
-    prefix.check(data[wire.PREFIX_BYTES :])
+    payload_at, _ = wire.decode_prefix(data, bytes_max=1 << 20)
+    wire.header_of(data, payload_at)
 
 
 @pytest.mark.parametrize("turns", range(4))
