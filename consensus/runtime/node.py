@@ -154,6 +154,7 @@ class NodeRuntime:
             dropped=self.dropped,
             log_busy=lambda: self._writer.busy,
             writing=writing,
+            groups=self._groups,
             sending=Slots(options.transfers_max),
         )
         self._dirty = self._services.dirty

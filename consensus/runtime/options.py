@@ -11,6 +11,8 @@ from paramserver.consensus.core.protocols import CORES, RAFT
 from paramserver.consensus.core.replica.config import RaftConfig
 
 MIB = 1 << 20
+SNAPSHOT_STRETCH_MAX = 4
+"""With this factor, snapshots add 3% to the data written. A longer log would save little more."""
 ENTRY_MEMORY_BYTES = 300
 """The approximate memory that a log entry uses in addition to its payload."""
 _MAY_BE_ZERO = ("drain_ms", "loop_apply_bytes", "prefer_after_ms", "volume_bytes")
@@ -112,7 +114,7 @@ class RuntimeOptions:
     snapshot_log_multiple: int = 8
     """A snapshot is due when the log written since the last snapshot reaches this multiple of the state's size.
 
-    With the default, snapshots add one eighth to the data written under full load.
+    With the default, snapshots add at most one eighth to the data written under full load.
     """
     snapshot_log_bytes_min: int = 8 * MIB
     """A lower limit on the threshold from `snapshot_log_multiple`."""
@@ -123,6 +125,12 @@ class RuntimeOptions:
     """
     snapshot_log_multiple_min: int = 3
     """With the default, the snapshots of a large state add one third to the data written."""
+    snapshot_extra_log_bytes: int = 1024 * MIB
+    """The total amount by which a node's groups may exceed the thresholds above, so that snapshots cost less time.
+
+    Each group gets an equal share. Its threshold grows at most `SNAPSHOT_STRETCH_MAX` times, and not beyond the upper
+    limit. This option therefore limits the additional log that a restart reads.
+    """
     snapshot_entries_bytes: int = 16 * MIB
     """A snapshot is also due when the entries since the last snapshot use this much memory, excluding payloads.
 
@@ -201,23 +209,26 @@ class RuntimeOptions:
     snapshot_bytes_max: int = 1 << 40
     """The maximum declared size of a received snapshot."""
 
-    def snapshot_due(self, *, log_bytes: int, entries: int, state_bytes: int) -> bool:
+    def snapshot_due(self, *, log_bytes: int, entries: int, state_bytes: int, groups: int) -> bool:
         """Return whether a snapshot is due, given the log bytes and entries written since the last snapshot."""
         entries_bytes_max = max(self.snapshot_entries_bytes, state_bytes // 8)
-        return log_bytes > self.snapshot_due_bytes(state_bytes) or entries * ENTRY_MEMORY_BYTES > entries_bytes_max
+        due_bytes = self.snapshot_due_bytes(state_bytes, groups)
+        return log_bytes > due_bytes or entries * ENTRY_MEMORY_BYTES > entries_bytes_max
 
     def has_shrunk(self, before_bytes: int, state_bytes: int) -> bool:
         """Return whether shrinking from `before_bytes` to `state_bytes` justifies a new snapshot."""
         return before_bytes - state_bytes > max(self.snapshot_shrink_bytes, before_bytes * 2 // 5)
 
-    def snapshot_due_bytes(self, state_bytes: int) -> int:
-        """Return how many bytes of log must follow a snapshot before the next snapshot is due.
+    def snapshot_due_bytes(self, state_bytes: int, groups: int = 1) -> int:
+        """Return how many bytes of log must follow a snapshot before the next one is due, on a node with `groups`.
 
-        With the defaults, a state of 100 KiB gives 8 MiB, and a state of 10 MiB gives 80 MiB. A state of 100 MiB gives
-        512 MiB, and a state of 2 GiB gives 6 GiB.
+        With the defaults and up to four groups, a state of 100 KiB gives 32 MiB, and a state of 10 MiB gives 320 MiB. A
+        state of 100 MiB gives 512 MiB, and a state of 2 GiB gives 6 GiB.
         """
         most = max(self.snapshot_log_bytes_max, self.snapshot_log_multiple_min * state_bytes)
-        return max(min(self.snapshot_log_multiple * state_bytes, most), self.snapshot_log_bytes_min)
+        least = max(min(self.snapshot_log_multiple * state_bytes, most), self.snapshot_log_bytes_min)
+        extended = least + self.snapshot_extra_log_bytes // max(1, groups)
+        return max(least, min(extended, SNAPSHOT_STRETCH_MAX * least, most))
 
     def recovery_bytes(self, states: Sequence[int]) -> int:
         """Estimate the memory that a node needs to restart and catch up, in addition to its replicas' `states`."""
@@ -231,7 +242,7 @@ class RuntimeOptions:
             problems.append(f"protocol is {self.protocol!r}; expected {' or '.join(map(repr, CORES))}")
         for name in self.__slots__:
             value = getattr(self, name)
-            may_be_none = name.startswith("keep_") or name.endswith(("_bytes_per_s", "_yield_ms"))
+            may_be_none = name.startswith("keep_") or name.endswith(("_bytes_per_s", "_extra_log_bytes", "_yield_ms"))
             least = 0 if may_be_none or name in _MAY_BE_ZERO else 1
             if name not in ("protocol", "raft", "priority_groups", "slowdown_max") and (
                 not isinstance(value, int) or isinstance(value, bool) or value < least

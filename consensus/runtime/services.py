@@ -6,7 +6,7 @@ Use these objects only on the event loop thread, unless their own documentation 
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from contextlib import AbstractContextManager
 from dataclasses import field
 from typing import TypeVar
@@ -96,6 +96,8 @@ class Services:
     writing: Slots
     """The single slot for writing a snapshot, which makes the node's groups write one at a time."""
     sending: Slots
+    groups: Sized
+    """The groups that have a replica on this node."""
     log_busy: Callable[[], bool] = lambda: False
     """Returns whether log writes are pending. Snapshot writers give those writes priority."""
     dirty: dict[GroupId, None] = field(default_factory=dict)

@@ -65,6 +65,7 @@ def small_runtime_options() -> RuntimeOptions:
         ),
         snapshot_log_bytes_min=24 * 1024,
         snapshot_log_multiple=2,
+        snapshot_extra_log_bytes=0,
         snapshot_piece_bytes=4 * 1024,
         snapshot_budget_bytes=16 * 1024,
         keep_bytes_max=4 * 1024,

@@ -12,7 +12,7 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.storage.wal.batches import ALIGN_BYTES
 
 SEGMENT_BYTES_MIN = 4 * ALIGN_BYTES
-LOG_MULTIPLE, LOG_BYTES = 8, 512 << 20
+LOG_MULTIPLE, LOG_BYTES = 32, 512 << 20
 """The parameters for estimating how much log a group writes between two snapshots.
 
 The estimate is `LOG_MULTIPLE` times the size of the group's state, capped at the larger of `LOG_BYTES` and the state's

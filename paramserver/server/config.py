@@ -146,6 +146,7 @@ class NodeConfig:
     """A group normally takes a snapshot when its log has grown to eight times the size of its state. It takes the
     snapshot earlier once the log has reached this size, provided that the log is three times as large as the state.
     With a value below the default, it need only be as large as the state. This limits how much log a restart reads.
+    Unless either limit is below its default, a small state gets a log that is up to four times longer.
     """
     window_blocks: int = defaults.WINDOW_BLOCKS
     """A group sums the gradients of at most this many blocks (slices) of one model at once. A rank that pushes
@@ -240,6 +241,7 @@ class NodeConfig:
     def runtime_options(self) -> RuntimeOptions:
         usual = RuntimeOptions()
         short_log = self.snapshot_log_bytes_max < usual.snapshot_log_bytes_max
+        frequent_snapshots = short_log or self.snapshot_log_bytes_min < usual.snapshot_log_bytes_min
         return RuntimeOptions(
             protocol=self.protocol,
             raft=self._raft(),
@@ -252,6 +254,7 @@ class NodeConfig:
             snapshot_log_bytes_min=self.snapshot_log_bytes_min,
             snapshot_log_bytes_max=self.snapshot_log_bytes_max,
             snapshot_log_multiple_min=1 if short_log else usual.snapshot_log_multiple_min,
+            snapshot_extra_log_bytes=0 if frequent_snapshots else usual.snapshot_extra_log_bytes,
             slowdown_max=self.slowdown_max,
             volume_bytes=self.volume_bytes,
             priority_groups=frozenset({CATALOGUE_GROUP}),

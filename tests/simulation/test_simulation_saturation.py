@@ -35,6 +35,28 @@ def test_busy_log_is_written_once():
     assert job.nodes[1].filesystem.written_bytes - before < 1.2 * 4 * 96 * MB
 
 
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_snapshots_add_little_to_the_writes_of_a_small_model_and_its_log_stays_short(seed):
+    """Each group has a state of 8 MB, and logs 600 MB. A server restarts when its log is nearly at its longest."""
+    job = Job(model_mb=6, rates=(500, 500, 500), seed=seed)
+    job.steps(120, within_s=30)
+    job.nodes[3].kill("the test ends it")
+    job.nodes[3].start()
+    job.until(lambda: job.nodes[3].machines and job.lag_steps() < 2, within_s=5)
+    job.steps(180, within_s=40)
+    node = job.nodes[1]
+    share = node.runtime._services.share
+    assert 0 < share.snapshot_bytes < share.logged_bytes / 25
+    assert node.filesystem.used_bytes() < 1536 * MB
+
+
+@pytest.mark.parametrize("seed", range(1, 4))
+def test_a_small_model_stays_within_a_volume_that_is_too_small_for_its_usual_log(seed):
+    job = Job(model_mb=6, rates=(500, 500, 500), volume_mb=512, seed=seed)
+    job.steps(140, within_s=40)
+    assert job.rejected_as_full == 0
+
+
 @both_protocols
 def test_any_server_can_fail_beside_a_slower_follower(protocol):
     job = Job(protocol, rates=(125, 125, 60))

@@ -124,14 +124,19 @@ class SnapshotWriter:
     # --- deciding when to write -------------------------------------------------------------------------------------
 
     def applied(self, batch: AppliedBatch) -> None:
+        services, state_bytes = self._services, batch.state_bytes
         self._sizes.extend(batch.sizes)
-        self._since_bytes += sum(size for _, size in batch.sizes)
+        for _, size in batch.sizes:
+            self._since_bytes += size
         self._since_entries += len(batch.sizes)
-        self.state_bytes, self._largest_bytes = batch.state_bytes, max(self._largest_bytes, batch.state_bytes)
-        if self._has_shrunk():
+        self.state_bytes, self._largest_bytes = state_bytes, max(self._largest_bytes, state_bytes)
+        if state_bytes < self._stored_bytes and self._has_shrunk():
             self.want(SnapshotReason.STATE_SHRANK)
-        elif self._services.options.snapshot_due(
-            log_bytes=self._since_bytes, entries=self._since_entries, state_bytes=batch.state_bytes
+        elif services.options.snapshot_due(
+            log_bytes=self._since_bytes,
+            entries=self._since_entries,
+            state_bytes=state_bytes,
+            groups=len(services.groups),
         ):
             self.want(SnapshotReason.LOG_GREW)
         if batch.waits:

@@ -69,13 +69,23 @@ def test_documented_default_overhead_matches_the_formula() -> None:
     assert float(documented_gb) - 0.1 < overhead_bytes / 1e9 < float(documented_gb)
 
 
+@pytest.mark.parametrize("groups", [1, 4, 16, 256])
+@pytest.mark.parametrize("state", [0, 10 * MIB, 40 * MIB, 1000 * MIB])
+def test_the_groups_of_a_server_share_the_log_that_makes_snapshots_rare(groups: int, state: int) -> None:
+    """Together, they get at most 1 GiB more than with a limit that the operator has lowered."""
+    due = CONFIG.runtime_options().snapshot_due_bytes(state, groups)
+    least = replace(CONFIG, snapshot_log_bytes_min=8 * MIB - 1).runtime_options().snapshot_due_bytes(state, groups)
+    assert least == max(min(8 * state, 512 * MIB), 3 * state, 8 * MIB - 1)
+    assert 0 <= groups * (due - least) <= 1024 * MIB + groups
+
+
 def test_snapshot_threshold_grows_with_the_state_size() -> None:
-    """A snapshot is due when the log is eight times the state's size, clamped to 8 to 512 MiB. A larger state allows
+    """A snapshot is due when the log is 32 times the state's size, clamped to 32 to 512 MiB. A larger state allows
     a log of three times its size, unless the operator has asked for a short log.
     """
     due = CONFIG.runtime_options().snapshot_due_bytes
-    assert due(0) == 8 * MIB
-    assert due(10 * MIB) == 80 * MIB
+    assert due(0) == 32 * MIB
+    assert due(10 * MIB) == 320 * MIB
     assert due(100 * MIB) == 512 * MIB
     assert due(10_000 * MIB) == 30_000 * MIB
     short = NodeConfig(node=1, snapshot_log_bytes_max=64 * MIB).runtime_options()

@@ -67,6 +67,7 @@ def draw_unattended_case(seed: int, *, nodes: int | None = None) -> Case:
         snapshot_log_bytes_min=source.choice((32, 1024)) * KIB,
         snapshot_log_multiple=1,
         snapshot_log_multiple_min=1,
+        snapshot_extra_log_bytes=0,
         keep_bytes_max=4 * KIB,
     )
     options = SimulationOptions(runtime=runtime, load_ms=900_000, events_max=3_000_000)

@@ -48,6 +48,7 @@ from google.protobuf.message import DecodeError
 
 from paramserver.common.checksum import crc32c, joined_crc32c
 from paramserver.common.errors import Refusal
+from paramserver.consensus.buffers import payload_buffer
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.model.spec import STEP_MAX, ModelSpec
 from paramserver.numerics import codecs
@@ -374,7 +375,7 @@ Buffer: TypeAlias = npt.NDArray[np.uint8]
 def new_buffer(elements: int, codec: Codec = Codec.FP32, trailer: bytes = b"") -> tuple[Buffer, Buffer]:
     """Allocate a command's buffer, and return it with the slice for its values. Only `trailer` is filled in."""
     end = HEADER_BYTES + codecs.payload_bytes(codec, elements)
-    buffer: Buffer = np.empty(end + len(trailer), np.uint8)
+    buffer: Buffer = np.asarray(payload_buffer(end + len(trailer)))
     buffer.data[end:] = trailer
     return buffer, buffer[HEADER_BYTES:end]
 

@@ -3,7 +3,7 @@
 from paramserver.consensus.runtime import RuntimeOptions
 from tests.unit.consensus.runtime.cluster import Cluster, Node
 
-SMALL = RuntimeOptions(snapshot_log_bytes_min=2000, keep_bytes_max=0)
+SMALL = RuntimeOptions(snapshot_log_bytes_min=2000, snapshot_extra_log_bytes=0, keep_bytes_max=0)
 
 
 def numbered(count: int, start: int = 0, size: int = 50) -> list[bytes]:

@@ -95,7 +95,9 @@ def test_snapshot_file_and_record_precede_log_release() -> None:
 
 
 def test_compaction_keeps_log_tail_for_lagging_peers() -> None:
-    cluster = Cluster(options=RuntimeOptions(snapshot_log_bytes_min=2000, keep_bytes_max=1000))
+    cluster = Cluster(
+        options=RuntimeOptions(snapshot_log_bytes_min=2000, snapshot_extra_log_bytes=0, keep_bytes_max=1000)
+    )
     for start in range(0, 100, 10):
         cluster.commit(*numbered(10, start))
     status = cluster.leader().handle.status().core

@@ -7,7 +7,9 @@ from paramserver.consensus.runtime import RuntimeOptions
 from paramserver.consensus.transport.interface import Envelope, SnapshotChunk
 from tests.unit.consensus.runtime.cluster import Cluster, Node
 
-NARROW = RuntimeOptions(snapshot_log_bytes_min=2000, keep_bytes_max=0, transfer_window_chunks=1)
+NARROW = RuntimeOptions(
+    snapshot_log_bytes_min=2000, snapshot_extra_log_bytes=0, keep_bytes_max=0, transfer_window_chunks=1
+)
 
 
 class Wire:

@@ -59,7 +59,7 @@ def test_a_node_that_fell_behind_catches_up_by_snapshot(tmp_path: Path) -> None:
     """The other nodes compact their logs while a follower is down. It restores a snapshot and then applies new
     commands.
     """
-    options = replace(PATIENT, snapshot_log_bytes_min=200_000, keep_bytes_max=0)
+    options = replace(PATIENT, snapshot_log_bytes_min=200_000, snapshot_extra_log_bytes=0, keep_bytes_max=0)
 
     async def main() -> None:
         async with FullCluster(tmp_path, options) as cluster:
