@@ -418,7 +418,7 @@ class Ready:
     * `clear_forgetful` means that this batch also clears the forgetful flag, which marks a replica that may have lost
       acknowledged entries (W7 forgetful-replicas).
     * `reads` holds the results of reads. Each token appears once.
-    * `more` means that a size limit has left entries for another batch.
+    * `more` means that a size limit may have left entries for another batch.
 
     `entries` always have their payloads. Payloads in `messages` and `committed` may be only on disk
     (`Entry.stored_bytes`), and the host must then read them back. If such an entry is no longer on disk, it has been

@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
-from paramserver.consensus.core.replica.log import size_of
 from paramserver.consensus.runtime.interface import LogWriter
 from paramserver.consensus.runtime.options import RuntimeOptions
 from paramserver.consensus.storage.interface import GroupAppend
@@ -45,7 +44,7 @@ class DiskShare:
 
     def submit(self, append: GroupAppend, done: Callable[[], None]) -> None:
         """See `LogWriter.submit`."""
-        size = sum(map(size_of, append.entries))
+        size = append.payload_bytes
         if size > self._options.small_command_bytes:
             self.waiting.append((append, done, size))
             self._serve()

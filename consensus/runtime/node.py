@@ -584,10 +584,13 @@ class NodeRuntime:
 
     def _note_congestion(self) -> None:
         """Sum the committed entries that wait to be applied. Only an event can give a group such entries."""
-        cores = ((group, handle.core) for group, handle in self._unapplied.items())
-        sizes = {group: core.unapplied_bytes() for group, core in cores if core is not None}
-        self._unapplied = {group: self._unapplied[group] for group, size in sizes.items() if size}
-        self._services.applying.congested = sum(sizes.values()) > self._options.applying_bytes_max
+        total = 0
+        for group, handle in list(self._unapplied.items()):
+            if handle.core is not None and (size := handle.core.unapplied_bytes()):
+                total += size
+            else:
+                del self._unapplied[group]
+        self._services.applying.congested = total > self._options.applying_bytes_max
 
     def _apply_policies(self, elapsed_ms: int, now_ms: int) -> None:
         if elapsed_ms > self._options.stall_ms:

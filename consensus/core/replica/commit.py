@@ -57,13 +57,12 @@ class Commit:
 
     # --- to the state machine ---------------------------------------------------------------------------------------
 
-    def to_hand_out(self) -> bool:
-        """Return whether entries are waiting that are committed and locally durable (S3 acknowledged-is-applied)."""
-        return self.installing is None and self.handed_out < min(self.index, self._log.flushed)
-
     def hand_out(self, *, bytes_max: int) -> tuple[Entry, ...]:
-        """Return the next entries to apply. Call this only if `to_hand_out` returns True."""
-        entries = self._log.slice(self.handed_out + 1, last=min(self.index, self._log.flushed), bytes_max=bytes_max)
+        """Return the next entries to apply, which are committed and locally durable (S3 acknowledged-is-applied)."""
+        last = min(self.index, self._log.flushed)
+        if self.handed_out >= last or self.installing is not None:
+            return ()
+        entries = self._log.slice(self.handed_out + 1, last=last, bytes_max=bytes_max)
         self.handed_out = entries[-1].index
         return entries
 

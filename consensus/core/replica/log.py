@@ -54,12 +54,12 @@ class Log:
     __slots__ = (
         "_ends",
         "_entries",
-        "_install",
         "_membership",
         "_writing",
         "base_index",
         "base_term",
         "flushed",
+        "install",
         "issued",
         "last_index",
         "snapshot",
@@ -96,7 +96,8 @@ class Log:
         self._extend(kept)
         if snapshot is not None and self.term(snapshot.index) != snapshot.term:
             raise InvariantViolated(f"recovered log disagrees with its snapshot at index {snapshot.index}")
-        self._install: SnapshotMeta | None = None
+        self.install: SnapshotMeta | None = None
+        """A snapshot that has replaced the log, until it is handed to the host for writing."""
         self.issued = self.flushed = self.last_index
         self.unloaded = max((entry.index for entry in kept if entry.stored_bytes), default=self.base_index)
         """The payloads of commands up to this index are not in memory."""
@@ -245,7 +246,7 @@ class Log:
         self._clip_writing(commit_index)
         self._entries, self._ends = [], [0]
         self.base_index, self.base_term = meta.index, meta.term
-        self.snapshot = self._install = meta
+        self.snapshot = self.install = meta
         self.last_index = self.issued = self.unloaded = meta.index
         self._membership.restored(meta.index, meta.configuration)
 
@@ -288,13 +289,9 @@ class Log:
 
     # --- durability -------------------------------------------------------------------------------------------------
 
-    def unissued(self) -> bool:
-        """Return whether any entry or snapshot has not yet been handed to the host for writing."""
-        return self.issued < self.last_index or self._install is not None
-
     def issue(self, number: int, *, bytes_max: int) -> tuple[SnapshotMeta | None, tuple[Entry, ...]]:
         """Return the snapshot metadata and the entries to write in batch `number`."""
-        install, self._install = self._install, None
+        install, self.install = self.install, None
         entries: tuple[Entry, ...] = ()
         if self.issued < self.last_index:
             entries = self.slice(self.issued + 1, bytes_max=bytes_max)

@@ -15,6 +15,7 @@ from paramserver.consensus.core.interface import (
     AppendResponse,
     Heartbeat,
     HeartbeatResponse,
+    Message,
     Prepare,
     Promise,
     ReadRequest,
@@ -29,26 +30,12 @@ INCARNATIONS_MAX = 2 * MEMBERS_MAX
 """The maximum number of replicas whose latest incarnation is remembered."""
 
 
-class PeerIncarnations:
-    """The latest incarnation seen in each peer's messages."""
-
-    __slots__ = ("_latest",)
-
-    def __init__(self) -> None:
-        self._latest: dict[ReplicaId, int] = {}
-
-    def __len__(self) -> int:
-        return len(self._latest)
-
-    def latest(self, replica: ReplicaId) -> int:
-        """Return the replica's latest incarnation, or 0 if it has sent nothing."""
-        return self._latest.get(replica, 0)
-
-    def remember(self, replica: ReplicaId, incarnation: int, *, members: Set[ReplicaId]) -> None:
-        """Record an incarnation. At `INCARNATIONS_MAX`, first forget the replicas that are not in `members`."""
-        if len(self._latest) >= INCARNATIONS_MAX and replica not in self._latest:
-            self._latest = {peer: latest for peer, latest in self._latest.items() if peer in members}
-        self._latest[replica] = incarnation
+def remember_incarnation(latest: dict[ReplicaId, int], message: Message, *, members: Set[ReplicaId]) -> None:
+    """Record the sender's incarnation. At `INCARNATIONS_MAX`, first forget the replicas that are not in `members`."""
+    if len(latest) >= INCARNATIONS_MAX and message.sender not in latest:
+        for stranger in latest.keys() - members:
+            del latest[stranger]
+    latest[message.sender] = message.incarnation
 
 
 def answer_to_earlier_term(state: ReplicaState, message: AnyMessage) -> AnyMessage | None:

@@ -76,6 +76,10 @@ class _History:
         """The rates and shares as of the last complete interval."""
 
 
+_NO_PROGRESS, _NO_HISTORY = Progress(), _History()
+"""The values for a node without measurements. They are never changed."""
+
+
 class Followers:
     """The measurements of one node. `groups` is the node's own mapping of the groups that are not quiescent."""
 
@@ -93,8 +97,7 @@ class Followers:
 
     def observation(self, node: NodeId, now_ms: int) -> Observation:
         """Return what this node knows about the other node's replicas, or about its own."""
-        progress = self.progress.get(node) or Progress()
-        history = self._histories.get(node) or _History()
+        progress, history = self.progress.get(node, _NO_PROGRESS), self._histories.get(node, _NO_HISTORY)
         lagging = progress.lag_bytes > self._services.options.burst_bytes
         return Observation(
             complete=node not in self._unmeasured,

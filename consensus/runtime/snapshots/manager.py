@@ -131,7 +131,7 @@ class SnapshotManager:
     @property
     def active(self) -> bool:
         """Whether any snapshot operation is in progress and needs ticks."""
-        return self.sender.active or self.receiver.active or self.writer.active or self.rebuild.active
+        return self.sender.active or self.receiver.active or self.writer.active or bool(self.rebuild.reason)
 
     @property
     def installing(self) -> bool:

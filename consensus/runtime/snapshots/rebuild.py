@@ -82,10 +82,6 @@ class StateRebuild:
         self._loading = False
         self._handed_out = handed_out
 
-    @property
-    def active(self) -> bool:
-        return bool(self.reason)
-
     # --- starting ---------------------------------------------------------------------------------------------------
 
     def begin(self, reason: str) -> None:

@@ -16,6 +16,10 @@ from tests.unit.seeded import SEEDED
 ALL = 1 << 40
 
 
+def unissued(log: Log) -> bool:
+    return log.issued < log.last_index or log.install is not None
+
+
 def new_log(entries: Sequence[Entry], snapshot: SnapshotMeta | None) -> Log:
     return Log(entries, snapshot, Membership(1, THREE))
 
@@ -33,7 +37,7 @@ def test_shorter_duplicate_changes_nothing() -> None:
     log = new_log(log_of(1, 1, 2, 2), None)
     log.merge(log_of(1, 1), commit_index=0)
     assert terms(log) == [1, 1, 2, 2]
-    assert (log.flushed, log.unissued()) == (4, False)
+    assert (log.flushed, unissued(log)) == (4, False)
 
 
 def test_conflict_replaces_the_tail_and_nothing_else() -> None:
@@ -89,7 +93,7 @@ def test_batch_respects_byte_limit_but_holds_at_least_one_entry() -> None:
         log.append(entry(1, index, bytes(10)))
     assert [log_entry.index for log_entry in log.issue(1, bytes_max=25)[1]] == [1, 2]
     assert [log_entry.index for log_entry in log.issue(2, bytes_max=5)[1]] == [3]
-    assert log.unissued()
+    assert unissued(log)
 
 
 def test_payload_size_of_a_wide_memoryview_is_in_bytes() -> None:
@@ -184,7 +188,7 @@ def test_log_matches_disk_up_to_flushed_index(data: st.DataObject) -> None:
                 continue
             count = data.draw(st.integers(1, 3))
             log.merge([entry(term, previous + 1 + k) for k in range(count)], commit_index=0)
-        elif move == "issue" and log.unissued():
+        elif move == "issue" and unissued(log):
             number += 1
             queue.append((number, log.issue(number, bytes_max=ALL)[1]))
         elif move == "durable" and queue:

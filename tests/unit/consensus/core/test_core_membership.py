@@ -647,4 +647,4 @@ def test_incarnation_table_size_is_limited() -> None:
     for stranger in range(10, 10 + 3 * INCARNATIONS_MAX):
         host.step(host.message(VoteRequest, sender=stranger, pre=True, last_index=0, last_term=0, incarnation=3))
     assert len(host.core._incarnations) <= INCARNATIONS_MAX
-    assert host.core._incarnations.latest(1) == 1
+    assert host.core._incarnations[1] == 1

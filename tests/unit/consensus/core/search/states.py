@@ -29,7 +29,6 @@ from paramserver.consensus.core.replica.reads import Reads, _Read, _Round
 from paramserver.consensus.core.replica.reconfiguration import Reconfiguration
 from paramserver.consensus.core.replica.rejoin import Rejoin
 from paramserver.consensus.core.replica.replication import Replication
-from paramserver.consensus.core.replica.stale_messages import PeerIncarnations
 from paramserver.consensus.core.replica.state import ReplicaState
 from paramserver.consensus.core.replica.transfer import Transfer
 from tests.unit.consensus.core.harness import Disk, Host
@@ -48,7 +47,7 @@ FIELDS = {
     PaxosCore: f"{_CORE} _acceptor",
     ReplicaState: """me incarnation term vote role leader log membership forgetful removed disk_stalled distrusted
         storage_stalled""",
-    Log: "_entries _install _writing base_index base_term flushed issued snapshot unloaded",
+    Log: "_entries _writing base_index base_term flushed install issued snapshot unloaded",
     Membership: "_history",
     Commit: "applied handed_out index installing",
     Durability: "_commit_issued _held _issued _issued_number durable next_number outgoing",
@@ -68,7 +67,6 @@ FIELDS = {
     _Round: "index number reads sent_ms",
     Quiescence: "_idle_ms _round _wake_round asleep",
     Reconfiguration: "_settled",
-    PeerIncarnations: "_latest",
 }
 """The fields of each mutable class that are part of a state."""
 
