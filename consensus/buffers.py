@@ -15,7 +15,7 @@ ALIGNMENT = 16
 """Every payload is aligned to this many bytes. Sums and updates take 50% longer on unaligned data."""
 PAGE_BYTES = 4096
 LARGE_BYTES = 1 << 20
-"""From this size, copying a payload costs much more than writing it in a batch of its own."""
+"""From this size, copying a payload costs much more than starting a new batch for it."""
 LARGE_OFFSET = 160
 """The offset of the first payload in a batch of the log."""
 

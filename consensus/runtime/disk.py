@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from paramserver.consensus.core.interface import AppendRequest, Entry, EntryKind
+from paramserver.consensus.core.interface import AppendRequest, Entry, EntryKind, GroupId
 from paramserver.consensus.core.replica.log import size_of
 from paramserver.consensus.runtime.interface import Clock, LogWriter
 from paramserver.consensus.runtime.options import RuntimeOptions
@@ -84,7 +84,7 @@ class WatchedWriter:
 
     def __init__(self, writer: LogWriter, options: RuntimeOptions, clock: Clock) -> None:
         self._writer = writer
-        self.release, self.load, self.full, self.exhausted = writer.release, writer.load, writer.full, writer.exhausted
+        self.full, self.exhausted = writer.full, writer.exhausted
         self._clock = clock
         self._options = options
         self._waiting = self._waiting_bytes = self._entries = self._entries_max = 0
@@ -133,6 +133,12 @@ class WatchedWriter:
         # Every tick counts the time, so a longer gap is a pause of the process. A disk that denies writes is not slow.
         if self._waiting_bytes and elapsed_ms <= self._options.stall_ms and not self._writer.exhausted():
             self.backlog_ms += elapsed_ms * min(1.0, self._waiting_bytes / self.typical_entry_bytes)
+
+    def release(self, group: GroupId, below_index: int) -> None:
+        self._writer.release(group, below_index)
+
+    def load(self, group: GroupId, entries: Sequence[Entry]) -> tuple[Entry, ...] | None:
+        return self._writer.load(group, entries)
 
     @property
     def space(self) -> LogSpace:

@@ -52,7 +52,8 @@ class DirectFile(OsFile):
     def pwrite(self, buffers: Sequence[Payload], offset: int) -> None:
         if not self._refused and offset % SECTOR_BYTES == 0 and sum(map(len, buffers)) % SECTOR_BYTES == 0:
             try:
-                self._set_direct(True)
+                if not self._direct:
+                    self._set_direct(True)
                 self._write_sectors(buffers, offset)
                 return
             except OSError as error:

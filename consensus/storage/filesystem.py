@@ -53,19 +53,19 @@ class OsFile:
         self._is_trial = False
 
     def pwrite(self, buffers: Sequence[Payload], offset: int) -> None:
-        for start in range(0, len(buffers), BUFFERS_MAX):
-            offset = self._write_all(list(buffers[start : start + BUFFERS_MAX]), offset)
+        self._write_all(list(buffers), offset)
 
     def _write_all(self, buffers: list[Payload], offset: int) -> int:
-        while buffers:
-            written = os.pwritev(self._descriptor, buffers, offset)
-            if written == sum(map(len, buffers)):
-                return offset + written
-            if written == 0:
+        """Write the buffers, and return the offset at which they end."""
+        end = offset + sum(map(len, buffers))
+        while offset < end:
+            written = os.pwritev(self._descriptor, buffers[:BUFFERS_MAX], offset)
+            if written == 0 and len(buffers[0]):
                 raise OSError(errno.EIO, "wrote nothing", self.path)
             offset += written
-            buffers = _rest(buffers, written)
-        return offset
+            if offset < end:
+                buffers = _rest(buffers, written)
+        return end
 
     def pread(self, length: int, offset: int) -> bytes:
         data = os.pread(self._descriptor, length, offset)

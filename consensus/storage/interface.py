@@ -177,9 +177,9 @@ class LogStore(Protocol):
     def write(self, appends: Sequence[GroupAppend]) -> None:
         """Write the appends to the log, starting new segments as needed. They are durable only after `sync`.
 
-        The appends form one batch and one vectored write, unless they exceed `flush_bytes_max` (8 MiB by default). An
-        entry of at least 1 MiB also starts a new batch. An entry is never split. On a full disk, appends that contain
-        no commands can still use reserved space.
+        The appends share one vectored write per segment. They form one batch, unless they exceed `flush_bytes_max`
+        (8 MiB by default) or an entry of at least 1 MiB starts a new batch. An entry is never split. On a full disk,
+        appends that contain no commands can still use reserved space.
 
         Raises:
             StorageFull: There is no space. The caller must pass the same append objects again later, keeping their

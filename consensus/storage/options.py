@@ -27,7 +27,7 @@ class WalOptions:
     segment_bytes: int = 64 << 20
     """The size of a segment file. A larger batch gets a file that is sized to fit."""
     flush_bytes_max: int = 8 << 20
-    """The maximum size of the records in one batch, which is one write to a segment.
+    """The maximum size of the records in one batch.
 
     More records are split into several batches, and a single larger record gets its own batch.
     """

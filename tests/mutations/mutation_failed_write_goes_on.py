@@ -16,7 +16,7 @@ CAUGHT_BY = ["tests/unit/consensus/storage/test_crash_points.py::test_synced_wri
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     put = Wal._put
 
-    def forgive_writes(self: Wal, active, pending, buffers) -> None:
+    def forgive_writes(self: Wal, active, batches, buffers) -> None:
         prepared = active.prepared
 
         def pwrite(buffers, offset: int) -> None:
@@ -25,7 +25,7 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
 
         active.prepared = replace(prepared, file=SimpleNamespace(pwrite=pwrite))
         try:
-            put(self, active, pending, buffers)
+            put(self, active, batches, buffers)
         finally:
             active.prepared = prepared
 

@@ -1,4 +1,4 @@
-"""Encode and verify batches. A batch holds the records of one write to a segment (log file).
+"""Encode and verify batches. A batch holds records that are written to a segment (log file) together.
 
 The framing lets a reader distinguish a complete batch from a *torn* one, whose write was interrupted by a crash (W2
 tail-or-damage):

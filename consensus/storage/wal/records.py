@@ -1,7 +1,6 @@
 """Encode and verify log records. Each record is a 64-byte header followed by a payload (W1 verifiable-records).
 
-The log consists of numbered files called *segments*. Records are written to a segment in *batches*, one batch per
-write.
+The log consists of numbered files called *segments*. Records are written to a segment in *batches*.
 
 The header's checksum is seeded with the record's segment number and offset, so it is valid only at that location. A
 reader therefore never accepts a stale record in a recycled file, or a record that the disk wrote to the wrong place

@@ -1,6 +1,6 @@
 """Write the log that all groups of a node share, so that one write and one sync serve many groups.
 
-The log is a sequence of preallocated files called *segments*. Each write adds a *batch* of records to the active
+The log is a sequence of preallocated files called *segments*. Each write adds *batches* of records to the active
 segment. Each segment starts with a *head*, which is a table of all groups' state. An entry is *live* until it is
 overwritten or released after a snapshot.
 
@@ -28,6 +28,7 @@ from collections import deque
 from collections.abc import Sequence
 from dataclasses import replace
 from operator import attrgetter
+from typing import TypeAlias
 
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.dataclass import dataclass
@@ -64,6 +65,8 @@ HEAD_GROWTH_BYTES = 80
 It excludes a group's snapshot metadata and creation record.
 """
 _fits_reserve, _kind = attrgetter("fits_reserve"), attrgetter("kind")
+Step: TypeAlias = list[PendingBatch] | Prepared
+"""Batches that one system call writes to the active segment, or a segment to switch to."""
 
 
 @dataclass(slots=True)
@@ -111,13 +114,13 @@ class Wal:
         self._failed = ""
         self._room = 0
         """The number of bytes in the active segment that are still available for commands (normal entries)."""
-        self._blocked: tuple[PendingBatch, list[Payload]] | None = None
-        """The batch whose write ran out of space, and its encoding.
+        self._blocked: tuple[list[PendingBatch], list[Payload]] | None = None
+        """The batches whose write ran out of space, and their encoding.
 
-        Until that batch is written, `_groups` includes changes that are not on disk.
+        Until these batches are written, `_groups` includes changes that are not on disk.
         """
-        self._queued: deque[PendingBatch | Prepared] = deque()
-        """The batches that wait to be written. A `Prepared` item means switching to that segment."""
+        self._queued: deque[Step] = deque()
+        """The rest of the current `write`."""
         self._accepted: list[GroupAppend] = []
         """The appends that were passed to a `write` that became blocked.
 
@@ -332,7 +335,7 @@ class Wal:
             step = self._queued.popleft()
             if isinstance(step, Prepared):
                 self._rotate(step)
-            else:
+            elif step:
                 self._append(step)
 
     def _resume(self) -> None:
@@ -347,31 +350,31 @@ class Wal:
         for group, below_index in releases.items():
             self.release(group, below_index)
 
-    def _acquire(self, active: _Active, batches: list[PendingBatch], *, urgent: bool) -> list[PendingBatch | Prepared]:
-        """Return the batches, with a new segment before each batch that does not fit after the previous one.
+    def _acquire(self, active: _Active, batches: list[PendingBatch], *, urgent: bool) -> list[Step]:
+        """Return the steps that write the batches. A batch that does not fit into the segment gets a new segment.
 
         All files are acquired before the first byte is written, so that a lack of space leaves the log unchanged.
         """
         room = active.prepared.capacity - active.end if urgent or not active.prepared.reserve else 0
-        steps: list[PendingBatch | Prepared] = []
+        together: list[PendingBatch] = []
+        steps: list[Step] = [together]
         for pending in batches:
-            if pending.length <= room:
-                steps.append(pending)
-                room -= pending.length
-                continue
-            head = self._head_bytes_max(batches)
-            try:
-                prepared = self._pool.take(head + pending.length, urgent=urgent)
-            except StorageFailed as error:
-                self._failed = str(error)
-                raise
-            except StorageFull:
-                for taken in reversed(steps):
-                    if isinstance(taken, Prepared):
-                        self._pool.give_back(taken)
-                raise
-            steps += prepared, pending
-            room = prepared.capacity - head - pending.length
+            if pending.length > room:
+                head = self._head_bytes_max(batches)
+                try:
+                    prepared = self._pool.take(head + pending.length, urgent=urgent)
+                except StorageFailed as error:
+                    self._failed = str(error)
+                    raise
+                except StorageFull:
+                    for taken in reversed(steps):
+                        if isinstance(taken, Prepared):
+                            self._pool.give_back(taken)
+                    raise
+                room, together = prepared.capacity - head, []
+                steps += prepared, together
+            together.append(pending)
+            room -= pending.length
         return steps
 
     def _head_bytes_max(self, batches: list[PendingBatch]) -> int:
@@ -402,27 +405,30 @@ class Wal:
             raise self._failure("closing a segment", error) from error
         self._active = _Active(prepared, self._written + 1)
         self._retire_due = True
-        self._append(pending_head(self._head_record()))
+        self._append([pending_head(self._head_record())])
 
-    def _append(self, pending: PendingBatch) -> None:
-        """Write one batch to the end of the active segment."""
+    def _append(self, batches: list[PendingBatch]) -> None:
+        """Write the batches to the end of the active segment."""
         active = self._usable()
-        prepared = active.prepared
+        segment, capacity, offset = active.prepared.number, active.prepared.capacity, active.end
+        buffers: list[Payload] = []
         with self._placing:
             try:
-                pending = self._track_batch(pending, prepared.number, active.end)
-                buffers = encode_batch(
-                    pending, segment=prepared.number, offset=active.end, batch=self._written + 1, durable=self._durable
-                )
-                if active.end + pending.length > prepared.capacity:
-                    raise InvariantViolated(f"batch of {pending.length} bytes at {active.end} of {prepared.capacity}")
+                for number, pending in enumerate(batches, self._written + 1):
+                    if offset + pending.length > capacity:
+                        raise InvariantViolated(f"batch of {pending.length} bytes at {offset} of {capacity}")
+                    tracked = self._track_batch(pending, segment, offset)
+                    buffers += encode_batch(
+                        tracked, segment=segment, offset=offset, batch=number, durable=self._durable
+                    )
+                    offset += pending.length
             except InvariantViolated as error:
                 self._failed = str(error)
                 raise
-            self._put(active, pending, buffers)
+            self._put(active, batches, buffers)
 
-    def _put(self, active: _Active, pending: PendingBatch, buffers: list[Payload]) -> None:
-        """Write an encoded batch.
+    def _put(self, active: _Active, batches: list[PendingBatch], buffers: list[Payload]) -> None:
+        """Write encoded batches.
 
         If the write runs out of space, delete unused files and retry. Raises `StorageFull` if no more files can be
         deleted.
@@ -435,23 +441,27 @@ class Wal:
             except OSError as error:
                 if error.errno not in NO_SPACE:
                     raise self._failure("writing the log", error) from error
-                self._blocked = pending, buffers
+                self._blocked = batches, buffers
                 if not self._pool.free_space():
                     raise StorageFull(f"no space to write the log in {self._directory}: {error}") from error
         self._blocked = None
-        if Kind.COPY in map(_kind, pending.rows):
-            self._track_copies(pending, prepared.number, active.end)
-        active.end += pending.length
+        for pending in batches:
+            if Kind.COPY in map(_kind, pending.rows):
+                self._track_copies(pending, prepared.number, active.end)
+            if pending.length >= self._options.large_batch_bytes:
+                self._pool.fills = False
+            active.end += pending.length
         room = prepared.capacity - active.end
         self._room = 0 if prepared.reserve else room
         self.space.takes_urgent = room > self._options.reserve_bytes // 2 or self._pool.has_reserve
-        if pending.length >= self._options.large_batch_bytes:
-            self._pool.fills = False
-        self._written += 1
+        self._written += len(batches)
         self._covered = self._durable
 
     def _track_batch(self, pending: PendingBatch, segment: int, offset: int) -> PendingBatch:
-        """Apply the records of a batch at `offset` to the state of their groups, and return the batch to write."""
+        """Apply the records of a batch at `offset` to the state of their groups, and return the batch to write.
+
+        Its length is unchanged, because only the `detail` of a record may change.
+        """
         records, position = pending.records, 0
         for row in pending.rows:
             end = position + row.last - row.first + 1
@@ -640,7 +650,7 @@ class Wal:
         for number, group in recovered.groups.items():
             self._groups[number] = live_log(group, copied, prepared.number)
         self._active = _Active(prepared, self._written + 1)
-        self._append(pending_head(self._head_record(), copies))
+        self._append([pending_head(self._head_record(), copies)])
         self._last_real = self._written
         self._sync()
         self._retire()

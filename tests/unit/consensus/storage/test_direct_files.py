@@ -100,7 +100,10 @@ def test_log_writes_large_payloads_without_copying_them(tmp_path: Path, monkeypa
         entries.append(Entry(1, index, EntryKind.NORMAL, payload.toreadonly(), crc32c(payload)))
     kernel = Kernel(monkeypatch)
     wal, _ = Wal.open(DirectFileSystem(), str(tmp_path), identity, options)
-    wal.write([GroupAppend(group=1, hard_state=HardState(1), entries=tuple(entries))])
+    earlier = len(kernel.writes)
+    wal.write([GroupAppend(group=1, hard_state=HardState(1), entries=tuple(entries[:3]))])
+    assert kernel.writes[earlier:] == [True]
+    wal.write([GroupAppend(group=1, entries=(entries[3],))])  # This starts a segment.
     wal.close()
     for entry in entries:
         start, size = address_of(entry.payload), len(entry.payload)
