@@ -1,6 +1,6 @@
 """Implement the write-ahead log that all groups of a node share.
 
-The log is a sequence of preallocated files called *segments*. A segment holds *batches*, each of which is one write. A
+The log is a sequence of preallocated files called *segments*. A segment holds *batches*, one or more per write. A
 batch holds *records*, such as a log entry or a vote. Each segment starts with a *head*, a table of the state of all
 groups. An entry is *live* until it is overwritten or released after a snapshot. A segment without live entries is
 recycled.

@@ -67,7 +67,7 @@ class GroupReplay:
     records.
     """
     uncertain: str = ""
-    """The location of a lost batch (one write to the log) with unknown contents, or an empty string.
+    """The location of a lost batch of records with unknown contents, or an empty string.
 
     Entries after that batch become holes.
     """
