@@ -93,7 +93,7 @@ def check_hashes(spec: TableSpec, hashes: Hashes, buckets: range | None = None) 
     if not is_ascending(hashes):
         raise ValueError(f"table {spec.name!r}: the keys are repeated or not in the order of their hashes")
     if buckets is not None and len(hashes):
-        if hashes.item(0) < spec.first_hash(buckets.start) or hashes.item(-1) >= spec.first_hash(buckets.stop):
+        if hashes.item(0) * spec.buckets >> 64 < buckets.start or hashes.item(-1) * spec.buckets >> 64 >= buckets.stop:
             raise ValueError(f"table {spec.name!r}: a key belongs to another group")
 
 

@@ -180,7 +180,7 @@ class TableSpec:
         """The number of float32 values in a stored row, which holds the weights and then the optimizer state."""
         return max((columns.stop for columns in slot_columns(self.optimizer, self.dim).values()), default=self.dim)
 
-    @property
+    @cached_property
     def counted(self) -> bool:
         """Whether a key must occur several times before it gets a row."""
         return self.admit_after > 1

@@ -23,7 +23,7 @@ def missing_rows(store: RowStore, steps: Sequence[Sequence[RowGradients]]) -> in
     """
     arrays, limit = store.arrays, store.spec.bucket_rows
     pieces = [piece for step in steps for piece in step]
-    keys = sum(map(len, pieces))
+    keys = sum([len(piece.hashes) for piece in pieces])
     if arrays.bucket_rows.item(arrays.bucket_rows.argmax()) + keys <= limit:  # `max` takes several times longer.
         return 0
     starts = _first_hashes(store.spec.buckets)

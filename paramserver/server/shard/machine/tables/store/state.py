@@ -84,7 +84,7 @@ class Undo:
         return self.rows[:-1] if self.evicted else self.rows
 
     def old_weights(self, dim: int) -> tuple[OldWeights, ...]:
-        return tuple(OldWeights(old.hashes, old.values[:, :dim]) for old in self.rows if len(old.rows))
+        return tuple([OldWeights(old.hashes, old.values[:, :dim]) for old in self.rows if len(old.rows)])
 
 
 class OldWeights(NamedTuple):
