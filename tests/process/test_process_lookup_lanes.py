@@ -20,7 +20,7 @@ from paramserver.wire.prepared import PROBE, decode_request
 from paramserver.worker.tables import prepared_lookups
 from paramserver.worker.tables.lookup import RowReader
 from paramserver.worker.transport.channels import GrpcNetwork
-from paramserver.worker.transport.prepared_links import LaneLink
+from paramserver.worker.transport.prepared_connections import LaneConnection, Waiter
 from tests.process import tls_helpers
 from tests.process.small import SMALL
 from tests.process.tables_helpers import ones, opened, table
@@ -45,15 +45,15 @@ def client(cluster):
 @pytest.fixture
 def sent(monkeypatch):
     """The server of each request for rows that this process sends on a lane, or "gRPC". No lane times out."""
-    requests, begin, ask = [], LaneLink._begin, RowReader._ask
+    requests, send, ask = [], LaneConnection.send, RowReader._ask
 
-    def noted(link, request, *rest):
+    def noted(connection, request, *rest):
         if not decode_request(request).flags & PROBE:
-            requests.append(link.address)
-        return begin(link, request, *rest)
+            requests.append(connection.address)
+        return send(connection, request, *rest)
 
     monkeypatch.setattr(prepared_lookups, "SILENCE_S", 60)
-    monkeypatch.setattr(LaneLink, "_begin", noted)
+    monkeypatch.setattr(LaneConnection, "send", noted)
     monkeypatch.setattr(RowReader, "_ask", lambda *arguments: requests.append("gRPC") or ask(*arguments))
     return requests
 
@@ -207,11 +207,11 @@ def test_a_lane_declines_invalid_requests_and_ends_after_a_malformed_one(cluster
 
     async def main():
         network = GrpcNetwork()
-        link = await network.prepare_lookups(cluster.addresses[1], wanted)
+        connection = await network.prepare_lookups(cluster.addresses[1], wanted)
 
         async def respond(message):
-            await link.send(message, size, 60)
-            return (await link.receive(60)).tobytes()
+            await connection.send(message, size, Waiter(60))
+            return (await connection.receive(Waiter(60))).tobytes()
 
         valid = prepared.encode_request(0, 0, parts, (), [(0, hashes)])
         assert (np.frombuffer((await respond(valid))[-16 * len(hashes) :], np.float32) == -1).all()
@@ -227,7 +227,7 @@ def test_a_lane_declines_invalid_requests_and_ends_after_a_malformed_one(cluster
         assert len(await respond(valid)) == size
         with pytest.raises(ConnectionError):
             await respond(valid[:24] + b"\xff" * 8 + valid[32:])
-        link.close()
+        connection.close()
         await network.close()
 
     assert len(parts) > 1
@@ -255,5 +255,37 @@ def test_a_reader_leaves_a_paused_server_and_sees_the_newest_rows(cluster, clien
     try:
         model.push({"w": np.zeros(3)}, rows=ones(FEW_KEYS)).result()
         np.testing.assert_array_equal(ids.lookup(FEW_KEYS), -1)
+    finally:
+        cluster.resume(node)
+
+
+def test_a_blocking_lookup_leaves_a_frozen_witness(cluster, client, sent, monkeypatch):
+    """The server that reads the rows responds, but its witness is frozen. No further request may go to the witness."""
+    ids, frozen, waits = trained(client, "witness"), [], []
+    receive = LaneConnection.receive
+
+    def noted(connection, waiter):
+        if waiter.address:  # Otherwise, the pool is reading a late response.
+            waits.append((connection.address, waiter.blocks))
+            if connection.address in frozen:
+                assert [address for address, _ in waits].count(connection.address) == 1
+                waiter.patience_s, waiter.deadline_s = 0.01, 0
+        return receive(connection, waiter)
+
+    def blocks_with_a_witness():
+        waits.clear()
+        ids.lookup(FEW_KEYS)
+        return [blocks for _, blocks in waits] == [True, True]
+
+    monkeypatch.setattr(LaneConnection, "receive", noted)
+    wait_for(blocks_with_a_witness, "a blocking lookup with a witness", 60)
+    (node,) = (node for node, address in cluster.addresses.items() if address == waits[1][0])
+    frozen.append(cluster.addresses[node])
+    waits.clear()
+    cluster.pause(node)
+    try:
+        for _ in range(3):
+            np.testing.assert_array_equal(ids.lookup(FEW_KEYS), -1)
+        assert client._replicas.silent_s(frozen[0]) > 0
     finally:
         cluster.resume(node)

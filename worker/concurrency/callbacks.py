@@ -30,29 +30,24 @@ class Callbacks:
     def __init__(self, name: str) -> None:
         self._name = name
         self._functions: queue.SimpleQueue[Callable[[], Any] | None] = queue.SimpleQueue()
-        self._thread: threading.Thread | None = None
-
-    @property
-    def inside(self) -> bool:
-        """Whether the current thread is the callback thread."""
-        return threading.current_thread() is self._thread
+        self.thread: threading.Thread | None = None
 
     def call(self, function: Callable[[], Any]) -> None:
         """Queue `function`. Its exceptions are logged. Always call this method from the same thread."""
-        if self._thread is None:
+        if self.thread is None:
             thread = threading.Thread(target=self._run, name=self._name, daemon=True)
             try:
                 thread.start()
             except RuntimeError:
                 return  # The interpreter is exiting and cannot start threads.
-            self._thread = thread
+            self.thread = thread
         self._functions.put(function)
 
     def stop(self, timeout_s: float) -> None:
         """Stop the thread after the queued functions have run. Wait at most `timeout_s` for that."""
-        if self._thread is not None:
+        if self.thread is not None:
             self._functions.put(None)
-            self._thread.join(timeout_s)
+            self.thread.join(timeout_s)
 
     def _run(self) -> None:
         while (function := self._functions.get()) is not None:

@@ -76,7 +76,7 @@ class Calls:
 
     def check_process(self) -> None:
         """Raise Forked if this process is a forked child."""
-        if not self.own_process:
+        if os.getpid() != self._pid:
             raise Forked(
                 "this client was created before a fork, which gRPC does not survive",
                 f"{SPAWN_HINT}; then connect() in the child",

@@ -40,6 +40,10 @@ class LoopTask(Job[T]):
     def _cancel(self) -> None:
         if self._task is not None:
             self._task.cancel()
+        elif not self.done():  # Ctrl-C has stopped `submit` before it scheduled `begin`.
+            self._coroutine.close()
+            self._awaits.close()
+            self.settle(error=concurrent.futures.CancelledError())
 
     def _start_callbacks(self) -> None:
         self._run_callbacks()  # A task ends on the loop thread.
@@ -99,7 +103,7 @@ class LoopThread:
     @property
     def inside(self) -> bool:
         """Whether the current thread is the loop thread or the callback thread."""
-        return threading.current_thread() is self._thread or self._callbacks.inside
+        return threading.current_thread() in (self._thread, self._callbacks.thread)
 
     def call_back(self, function: Callable[[], Any]) -> None:
         """Run a user's callback. From the loop thread, queue it for the callback thread. Otherwise call it directly."""

@@ -30,7 +30,7 @@ class Floors:
         self.edits: dict[int, int] = {}
         self._of_parts: dict[tuple[int, ...], list[tuple[int, int, int]]] = {}
         """The results of `of_parts` since a floor last rose."""
-        self._current_s: dict[int, float] = {}
+        self.current_s: dict[int, float] = {}
         """For each block, a time at which its floor included every acknowledged update."""
         self._tried_s = self._result_s = -math.inf
 
@@ -43,7 +43,7 @@ class Floors:
                 self.versions[block] = max(version, self.versions.get(block, 0))
                 self.edits[block] = max(edits, self.edits.get(block, 0))
         if current_s is not None:
-            self._current_s[block] = current_s  # Any such time is valid, so threads may overwrite each other's.
+            self.current_s[block] = current_s  # Any such time is valid, so threads may overwrite each other's.
 
     def of_parts(self, parts: tuple[int, ...]) -> list[tuple[int, int, int]]:
         """Return each part with the version and the edits of its floor. The caller must not change the list."""
@@ -60,8 +60,8 @@ class Floors:
         `server_age_ms` is the time since the replica's own last confirmation, or 0 if it is unknown.
         """
         age_ms = server_age_ms or UNKNOWN_AGE_MS
-        if block in self._current_s:
-            age_ms = min(age_ms, math.ceil(1000 * (self._now_s() - self._current_s[block])))
+        if block in self.current_s:
+            age_ms = min(age_ms, math.ceil(1000 * (self._now_s() - self.current_s[block])))
         return max(1, age_ms)
 
     def instead_of_any(self) -> Consistency:

@@ -1,9 +1,9 @@
-"""Builds the requests to one server of a plan, and checks its responses (`wire/prepared.py`). It does no I/O."""
+"""Builds the requests to one server of a lookup, and checks its responses (`wire/prepared.py`). It does no I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 import numpy as np
 
@@ -16,8 +16,8 @@ from paramserver.wire.quorum_read import NO_REPORT, confirms
 from paramserver.worker.pull.checks import check_crc, check_state
 from paramserver.worker.pull.floors import Floors
 from paramserver.worker.pull.puller import PullTarget
-from paramserver.worker.tables.link_pool import LinkPool
-from paramserver.worker.tables.plans import Servers
+from paramserver.worker.tables.connection_pool import ConnectionPool
+from paramserver.worker.tables.server_choice import Servers
 
 Keys = Sequence[tuple[int, Hashes]]
 """Pairs of a table's position and hashes."""
@@ -37,10 +37,16 @@ class States(NamedTuple):
     """False if the reports of a quorum read prove nothing."""
 
 
+Response: TypeAlias = tuple[States, int, list[Flat]]
+"""The states, the age of the rows in milliseconds, and the rows of each pair of keys."""
+
+
 class Leg:
     """One server that reads `parts`, and its witness if `quorum` is set. Any thread may use it."""
 
-    def __init__(self, servers: Servers, pool: LinkPool, dims: Sequence[int], floors: Floors, *, quorum: bool) -> None:
+    def __init__(
+        self, servers: Servers, pool: ConnectionPool, dims: Sequence[int], floors: Floors, *, quorum: bool
+    ) -> None:
         self.servers = servers
         self.pool = pool
         self._dims = dims
@@ -48,6 +54,9 @@ class Leg:
         self._quorum = quorum
         self.head_bytes = prepared.response_bytes(len(servers.parts), quorum=quorum)
         """The size of a response without its rows."""
+        self.probe = prepared.encode_probe(servers.parts)
+        self.probed_bytes = prepared.probed_bytes(len(servers.parts)) if servers.witness else 0
+        """The size of the witness's response."""
         self._last = b"", States((), 0, False)
         """The bytes from which the last `States` were decoded, and those states. They repeat until the next write."""
 
@@ -62,8 +71,8 @@ class Leg:
             flags = QUORUM if self._quorum else LINEARIZABLE
         return prepared.encode_request(flags, consistency.bounded_ms, wanted, want.min_clocks, keys)
 
-    def checked(self, response: memoryview, probed: bytes, rows_bytes: int, want: PullTarget) -> tuple[States, int]:
-        """Return the states in a response and the age of its rows. `probed` is the witness's response, if any.
+    def checked(self, response: memoryview, probed: bytes, keys: Keys, rows_bytes: int, want: PullTarget) -> Response:
+        """Check and decode a response, without copying its rows. `probed` is the witness's response, if any.
 
         Raises `Declined`, `ChecksumMismatch` or `ProtocolError`.
         """
@@ -79,7 +88,12 @@ class Leg:
             states = self._states(response, probed)
             self._last = reported, states
         check_state("rows", states.version, age_ms, want)
-        return states, age_ms
+        rows: list[Flat] = []
+        offset = self.head_bytes
+        for table, hashes in keys:
+            rows.append(own := np.ndarray((len(hashes), self._dims[table]), FLOAT, response, offset))
+            offset += own.nbytes
+        return states, age_ms, rows
 
     def _states(self, response: memoryview, probed: bytes) -> States:
         parts = self.servers.parts
@@ -90,12 +104,3 @@ class Leg:
             others = prepared.decode_reports(probed, len(parts), end=len(probed)) if probed else [NO_REPORT] * len(own)
             confirmed = all(map(confirms, own, others, [one.applied for one in read]))
         return States(list(zip(parts, read, strict=True)), min(read).version, confirmed)
-
-    def rows(self, response: memoryview, keys: Keys) -> list[Flat]:
-        """Return the rows of each pair in `keys`, as views of the response."""
-        rows: list[Flat] = []
-        offset = self.head_bytes
-        for table, hashes in keys:
-            rows.append(own := np.ndarray((len(hashes), self._dims[table]), FLOAT, response, offset))
-            offset += own.nbytes
-        return rows

@@ -66,6 +66,8 @@ class RowReader(Puller):
     """Reads rows for one model handle."""
 
     _own_edits: Sequence[int] = ()
+    _noted: tuple[object, int] = None, 0
+    """The states that last raised the floors, and their lowest version. A leg repeats them until the next write."""
 
     @property
     def min_edits(self) -> Sequence[int]:
@@ -151,17 +153,21 @@ class RowReader(Puller):
 
         Return None if the parts of a synchronous model have different versions. Asynchronous parts share no version.
         """
-        version = states[0][1].version
-        for _, state in states:
-            if state.version != version and not self._asynchronous:
+        noted, version = self._noted
+        if states is not noted:
+            versions = [state.version for _, state in states]
+            if (version := min(versions)) < max(versions) and not self._asynchronous:
                 return None
-            version = min(version, state.version)
-        floors, current_s = self.floors, want.current_s(began_s, age_ms)
-        for part, state in states:
-            floors.note(part, state.newest, state.edits, current_s)
-        if not self._asynchronous and len(states) < self._model().parts:
-            for part in range(self._model().parts):  # A later lookup of other keys must not have a lower version.
-                floors.note(part, version)
+            for part, state in states:
+                self.floors.note(part, state.newest, state.edits)
+            if not self._asynchronous:
+                for part in range(self._model().parts):  # A later lookup of other keys must not have a lower version.
+                    self.floors.note(part, version)
+            self._noted = states, version
+        floors = self.floors
+        if (current_s := want.current_s(began_s, age_ms)) is not None:
+            for part, _ in states:
+                floors.current_s[part] = current_s
         if want.unconfirmed:
             floors.note_unconfirmed()
         else:

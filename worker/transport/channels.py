@@ -27,7 +27,7 @@ from paramserver.worker.environment import AUTO, transport_from_environment
 from paramserver.worker.transport.lane_pull_client import PullLanes
 from paramserver.worker.transport.lane_push_client import LanePushStream, UnreachableLanePorts, opened
 from paramserver.worker.transport.network import READS, Method, PushMethod, PushStream, StreamEnded
-from paramserver.worker.transport.prepared_links import Link, open_link
+from paramserver.worker.transport.prepared_connections import PreparedConnection, open_connection
 
 MESSAGE_BYTES_MAX = 8 << 20
 
@@ -114,11 +114,11 @@ class GrpcNetwork:
         finally:
             call.cancel()
 
-    async def prepare_lookups(self, address: str, model: pb.PreparedModel) -> Link | None:
+    async def prepare_lookups(self, address: str, model: pb.PreparedModel) -> PreparedConnection | None:
         stream: Any = self._channel(address).stream_stream(Method.PREPARE_LOOKUPS.path)(metadata=self.metadata())
         connect = partial(opened, address, unreachable=self._unreachable, certificates=self._certificates)
         uses_lane = self._lanes and address not in self._unreachable
-        return await open_link(address, GrpcPushStream(stream), model, connect if uses_lane else None)
+        return await open_connection(address, GrpcPushStream(stream), model, connect if uses_lane else None)
 
     async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
         call = self._channel(address).unary_stream(

@@ -45,7 +45,7 @@ class PreparesLookups(Protocol):
     """A network that can open prepared connections for lookups."""
 
     async def prepare_lookups(self, address: str, model: Any) -> Any:
-        """Return a `prepared_links.Link` for a `PreparedModel` message, or None if the server provides none."""
+        """Return a `PreparedConnection` for a `PreparedModel` message, or None if the server provides none."""
 
 
 @runtime_checkable

@@ -209,7 +209,7 @@ def _hint(why: str) -> str:
 
 def check_timeout(timeout_s: float, what: str) -> None:
     # NaN fails both comparisons.
-    number = isinstance(timeout_s, int | float) and not isinstance(timeout_s, bool)
+    number = isinstance(timeout_s, (float, int)) and not isinstance(timeout_s, bool)
     if not number or not 0 < timeout_s <= TIMEOUT_S_MAX:
         raise InvalidArgument(
             f"{what}: timeout of {timeout_s!r} s", f"expected more than 0 and at most {TIMEOUT_S_MAX:g} seconds"

@@ -25,7 +25,7 @@ from paramserver.net.identity import Metadata
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, PushFrame, decode_block, encode_push
 from paramserver.worker.transport.network import READS, Method, PushMethod, StreamEnded
-from paramserver.worker.transport.prepared_links import Link, open_link
+from paramserver.worker.transport.prepared_connections import PreparedConnection, open_connection
 
 
 def unavailable(why: str) -> Refusal:
@@ -279,7 +279,7 @@ class SimulatedPushStream:
 
 
 class _ByteStream:
-    """A simulated `paramserver.worker.transport.prepared_links.Call`."""
+    """A simulated `paramserver.worker.transport.prepared_connections.Call`."""
 
     def __init__(self, call: Call) -> None:
         self._call = call
@@ -314,12 +314,12 @@ class SimulatedNetwork:
         async for data in self._replies(address, READS[request.DESCRIPTOR.name], request, timeout_s):
             yield decode_block(data)
 
-    async def prepare_lookups(self, address: str, model: pb.PreparedModel) -> Link | None:
+    async def prepare_lookups(self, address: str, model: pb.PreparedModel) -> PreparedConnection | None:
         try:
             call = Call(self._caller, self._caller.find(address), Method.PREPARE_LOOKUPS, None, self.metadata())
         except Refusal:
             return None
-        return await open_link(address, _ByteStream(call), model)
+        return await open_connection(address, _ByteStream(call), model)
 
     async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
         async for data in self._replies(address, Method.ANNOUNCEMENTS, request, None):

@@ -174,7 +174,7 @@ def test_prefetched_rows_are_bit_identical_and_need_no_lookup(client, monkeypatc
     lookups, real = [], Tables.lookup
     monkeypatch.setattr(Tables, "lookup", lambda *given, **named: lookups.append(1) or real(*given, **named))
     monkeypatch.setattr("paramserver.worker.tables.prepared_lookups.SILENCE_S", 60)
-    monkeypatch.setattr("paramserver.worker.tables.link_pool.REOPEN_S", 0)
+    monkeypatch.setattr("paramserver.worker.tables.connection_pool.REOPEN_S", 0)
     monkeypatch.setattr("paramserver.worker.tables.prepared_lookups.REOPEN_S", 0)
     ahead, plain = (EmbeddingBagCollection(PLAIN, buckets=4) for _ in range(2))
     with distributed(client, ahead) as ahead_optimizer, distributed(client, plain) as plain_optimizer:

@@ -153,8 +153,7 @@ class ServerUpdate(SingleProcess):
 
     def _wait(self, future: Future[Tensors], version: int, timeout: float | None) -> None:
         try:
-            with self._tables.reading_ahead(self.model, version):
-                future.result()
+            self._tables.wait_and_read_ahead(self.model, version, future.result)
         except FailedPrecondition as error:
             if self.options.asynchronous or not conflicts.is_conflict(error):
                 raise

@@ -172,20 +172,17 @@ class ModuleTables:
         """Whether the script has read a batch early to announce it."""
         return any(one._announced is not None and not one._looks_ahead for one in self._modules.values())
 
-    @contextlib.contextmanager
-    def reading_ahead(self, model: Model, version: int) -> Iterator[None]:
-        """Request the announced rows. The body must wait for the step that creates `version`."""
+    def wait_and_read_ahead(self, model: Model, version: int, wait: Callable[[], object]) -> None:
+        """Call `wait`, which waits for the step that creates `version`, and meanwhile request the announced rows."""
         self._ahead = {}
         if not (announced := self.announced):
-            yield
+            wait()
             return
         for name in announced:
             self._modules[name]._announced = None
         keys = {name: distinct(own) for name, own in announced.items()}
-        with model.tables._ahead(keys, version) as receive:
-            yield
-            for name, rows in (receive() or {}).items():
-                self._ahead[name, version, model.tables._edits] = announced[name], keys[name], rows
+        for name, rows in (model.tables._ahead(keys, version, wait) or {}).items():
+            self._ahead[name, version, model.tables._edits] = announced[name], keys[name], rows
 
     def rates(self, groups: Sequence[Mapping[str, Any]]) -> dict[str, float] | None:
         """Return each table's learning rate for this step. Raises FailedPrecondition if another setting has changed."""

@@ -1,4 +1,4 @@
-"""Chooses the servers that a handle's lookups use (its *plan*).
+"""Chooses the servers that a handle's lookups use.
 
 Small lookups go to as few servers as possible, and equally good servers take turns between handles. Workers and large
 lookups read each part from its leader, which has every commit first. A quorum read also needs a second replica of each
