@@ -82,7 +82,4 @@ def committed_index(configuration: Configuration, matches: Mapping[ReplicaId, in
     Example: replicas 1 to 5 have reached [9, 8, 5, 4, 2]. The old voters {1, 2, 3} have a majority at 8 and the new
     voters {3, 4, 5} at 4, so the result is 4.
     """
-    index = quorum_index([matches.get(voter, 0) for voter in configuration.voters])
-    if configuration.outgoing:
-        index = min(index, quorum_index([matches.get(voter, 0) for voter in configuration.outgoing]))
-    return index
+    return min(quorum_index([matches.get(voter, 0) for voter in voters]) for voters in electorates(configuration))
