@@ -45,7 +45,7 @@ class Durability:
 
     def synced(self) -> bool:
         """Return whether the current term and vote are durable."""
-        return self._issued_number <= self.durable and self._issued == (self._state.term, self._state.vote)
+        return self._issued_number <= self.durable and not self.hard_state_due()
 
     def send(self, message: AnyMessage) -> None:
         """Send a message immediately. The message must not depend on an unwritten term or vote."""
