@@ -10,23 +10,22 @@ import contextlib
 import queue
 import socket
 import threading
-from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from typing import Any
 
 from paramserver.net.lanes import Lane, advance, framed
 
 DIRECT_BYTES_MAX = 256 << 10
 """Sending up to this many bytes costs the event loop less than waking the sending thread."""
-BATCH_FRAMES_MAX = 16
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LaneCallbacks:
     """The functions that a lane's threads call. They must not block, and they reach an event loop through `notify`."""
 
-    received: Callable[[bytes, memoryview], None]
-    """Called with the header and the payload of each frame. If it raises an exception, receiving stops."""
+    received: Callable[[Any, Any], None]
+    """Called with the two items of each frame. If it raises an exception, receiving stops."""
     sent: Callable[[], None] = lambda: None
     """Called after the kernel has accepted each frame, possibly before `send` returns."""
     ended: Callable[[Exception | None], None]
@@ -46,9 +45,9 @@ class LaneThreads:
     """A thread that receives from a lane and a thread that sends on it. No method blocks.
 
     Args:
+        frames: Receives from the lane, and yields a pair per frame. By default, these are its header and its payload.
         ahead: How many frames may be delivered before the owner calls `taken`, or None for no limit. With 2, the
             thread delivers frames 1 and 2, reads frame 3, and holds it until the owner has taken frame 1.
-        batch_bytes: Further frames are delivered while those that the owner has not taken are smaller than this.
         closed: Called by the first call of `close`, on the caller's thread.
     """
 
@@ -57,16 +56,16 @@ class LaneThreads:
         lane: Lane,
         callbacks: LaneCallbacks,
         *,
+        frames: Iterator[tuple[Any, Any]] | None = None,
         ahead: int | None = None,
-        batch_bytes: int = 0,
         closed: Callable[[], None] = lambda: None,
     ) -> None:
         self._lane = lane
         self._callbacks = callbacks
         self._ahead = ahead
-        self._batch_bytes = batch_bytes
-        self._delivered: deque[int] = deque()
-        """The sizes of the frames that the owner has not taken, as far as the receiving thread knows."""
+        self._received = frames or iter(lane.receive, None)
+        self._delivered = 0
+        """Counts the first `ahead` frames. Each later frame waits for one call of `taken`."""
         self._taken: queue.SimpleQueue[None] = queue.SimpleQueue()
         self._on_close = closed
         self._frames: queue.SimpleQueue[list[memoryview] | None] = queue.SimpleQueue()
@@ -81,9 +80,9 @@ class LaneThreads:
         self._reader.start()
         self._writer.start()
 
-    def send(self, header: bytes, payload: memoryview | bytes) -> None:
-        """Queue a frame. The payload must not change until `sent` is called for the frame."""
-        self.send_framed(framed(header, payload), len(payload))
+    def send(self, header: bytes, *payloads: memoryview | bytes) -> None:
+        """Queue a frame. The payloads must not change until `sent` is called for the frame."""
+        self.send_framed(framed(header, *payloads), sum(map(len, payloads)))
 
     def send_framed(self, parts: list[memoryview], payload_bytes: int) -> None:
         """Queue the buffers of one or more frames, for which `sent` is called once."""
@@ -113,24 +112,20 @@ class LaneThreads:
     def _receive(self) -> None:
         problem: Exception | None = None
         try:
-            while (frame := self._lane.receive()) is not None:
-                if self._ahead is None or self._wait_for_room(len(frame[1])):
+            for frame in self._received:
+                if self._ahead is None or self._wait_for_room(self._ahead):
                     self._callbacks.received(*frame)
                 del frame
         except Exception as error:
             problem = error
         self._end(problem)
 
-    def _full(self) -> bool:
-        count = len(self._delivered)
-        return count >= (self._ahead or 0) and (count >= BATCH_FRAMES_MAX or sum(self._delivered) >= self._batch_bytes)
-
-    def _wait_for_room(self, size: int) -> bool:
+    def _wait_for_room(self, ahead: int) -> bool:
         """Wait until another frame may be delivered. Return False if the lane was closed."""
-        while not self._closed and self._delivered and (not self._taken.empty() or self._full()):
+        if self._delivered < ahead:
+            self._delivered += 1
+        elif not self._closed:
             self._taken.get()
-            self._delivered.popleft()
-        self._delivered.append(size)
         return not self._closed
 
     def _send(self) -> None:

@@ -155,7 +155,7 @@ def timeval(ms: int) -> bytes:
 def framed(header: bytes, *payloads: memoryview | bytes) -> list[memoryview]:
     """Return the buffers of a frame, for `sendmsg`. Its payload is the concatenation of these buffers of bytes."""
     head = _PREFIX.pack(_MAGIC, len(header), sum(map(len, payloads))) + header
-    return [memoryview(head), *map(memoryview, filter(len, payloads))]
+    return [memoryview(part) for part in (head, *payloads) if len(part)]
 
 
 def advance(parts: list[memoryview], sent: int) -> None:

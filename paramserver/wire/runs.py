@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import compress
 from operator import attrgetter
-from typing import Any
+from typing import Any, TypeVar
 
 from paramserver.common.errors import Reason, invalid
 from paramserver.numerics import gradient_codecs
@@ -172,6 +172,9 @@ class Reply:
     message: bytes = field(default=b"", init=False, repr=False, compare=False)
 
 
+Frame = TypeVar("Frame", Run, Reply)
+
+
 # --- Runs
 
 
@@ -201,31 +204,32 @@ def encode_run(run: Run) -> bytes:
 
 def decode_run(data: bytes) -> Run:
     """Parse a gRPC message. If it is invalid or too large, raise a `Refusal` that names the field."""
-    return _run(*parse_frame(data, pb.PushHeader, pb.PushFrame, RUN_BYTES_MAX))
+    header, payload = parse_frame(data, pb.PushHeader, pb.PushFrame, RUN_BYTES_MAX)
+    return _with_payloads(*_run(header, len(payload)), payload)
 
 
-def join_run(header: bytes, payload: memoryview) -> Run:
-    """Build a run from a header and a payload that were received separately. May raise `Refusal`."""
-    return _run(parse_header(pb.PushHeader, header), payload)
+def parse_run(header: bytes, payload_bytes: int) -> tuple[Run, list[int]]:
+    """Return a run without its payloads, and the size of each. May raise `Refusal`."""
+    return _run(parse_header(pb.PushHeader, header), payload_bytes)
 
 
-def _run(header: Any, payload: memoryview) -> Run:
+def _run(header: Any, payload_bytes: int) -> tuple[Run, list[int]]:
     if header.HasField("hello"):
         raise invalid("hello", "one hello, in the first frame", "another one")
     if len(header.plan) + len(header.absent) > HEADER_BYTES_MAX:
         raise invalid("plan", f"at most {HEADER_BYTES_MAX} bytes", f"{len(header.plan) + len(header.absent)} bytes")
     if (scalars := header.scalars) and (len(scalars) > SCALARS_MAX or not all(map(math.isfinite, scalars))):
         raise invalid("scalars", f"at most {SCALARS_MAX} finite numbers", list(scalars[: SCALARS_MAX + 1]))
-    blocks, start = [], 0
-    for described, size in _blocks_in(header, len(payload)):
+    blocks, sizes = [], []
+    for described, size in _blocks_in(header, payload_bytes):
         kind = _KINDS.get(described.kind) or enum_value(PushKind, "kind", described.kind)
         codec = _PUSH_CODECS.get(described.codec) or gradient_codecs.known(described.codec)
         if size > _SMALL_BYTES:
             gradient_codecs.check_bound(codec, size)
-        own, absent = payload[start : start + size], int.from_bytes(described.absent, "little")
-        blocks.append(Contribution(kind, codec, described.crc, own, absent, described.want_weights))
-        start += size
-    return Run(
+        absent = int.from_bytes(described.absent, "little")
+        blocks.append(Contribution(kind, codec, described.crc, b"", absent, described.want_weights))
+        sizes.append(size)
+    run = Run(
         block=header.block,
         step=bounded("step", header.step),
         blocks=blocks,
@@ -240,6 +244,7 @@ def _run(header: Any, payload: memoryview) -> Run:
         scalars=tuple(scalars) if scalars else (),
         bundled=header.bundled,
     )
+    return run, sizes
 
 
 def _blocks_in(header: Any, payload_bytes: int) -> list[tuple[Any, int]]:
@@ -341,9 +346,9 @@ def _reply(header: Any, payload_bytes: int) -> tuple[Reply, list[int]]:
     return reply, sizes
 
 
-def _with_payloads(reply: Reply, sizes: Sequence[int], payload: memoryview) -> Reply:
+def _with_payloads(frame: Frame, sizes: Sequence[int], payload: memoryview) -> Frame:
     start = 0
-    for block, size in zip(reply.blocks, sizes, strict=True):
-        block.payload = payload[start : start + size]
+    for at, size in enumerate(sizes):
+        frame.blocks[at].payload = payload[start : start + size]
         start += size
-    return reply
+    return frame

@@ -15,12 +15,12 @@ from tests.process.small import SMALL
 
 SERVER = """
 import gc, runpy, signal, sys
-from paramserver.server.lanes.pool import LaneThreadPool, _Shared
+from paramserver.server.lanes.pool import LaneThreadPool, PolledLane
 from paramserver.server.lanes.outbox import StreamOutbox
 from paramserver.server.lanes.pulls import ServedPullLane
 from paramserver.server.shard.machine.state import Shard
 
-LARGE = Shard, StreamOutbox, ServedPullLane, _Shared
+LARGE = Shard, StreamOutbox, ServedPullLane, PolledLane
 
 def report(*_):
     gc.set_debug(gc.DEBUG_SAVEALL)

@@ -28,6 +28,7 @@ from paramserver.lab.simulation.system import SystemLoad, run_load
 from paramserver.model.spec import Mode, TensorSpec
 from paramserver.numerics.optimizers import OptimizerSpec, adagrad, adam, adamw, momentum, rmsprop, sgd
 from paramserver.server.catalogue.state import ModelRecord
+from paramserver.server.shard.leader.aggregation import GradientAggregator
 from paramserver.server.shard.machine.commands import ApplyStaged, UpdateBlock
 from paramserver.server.shard.machine.kinds import decode
 from paramserver.server.shard.machine.machine import ShardMachine
@@ -139,7 +140,8 @@ class RecipeLoad(SystemLoad):
         server = self._servers.get(node)
         if server is not None:
             aggregators = (one for leader in server.parts.shards.values() for one in leader._aggregators.values())
-            held = any(one and one.summed for each in aggregators for one in each._order.sums)
+            sums = (one for each in aggregators if isinstance(each, GradientAggregator) for one in each._sums)
+            held = any(one and one.run and one.run.held for one in sums)
             self.cluster.counts["leaders killed between sum and apply"] += held
             staged = any(
                 any(one.staged) for leader in server.parts.shards.values() for one in leader._machine.shards.values()

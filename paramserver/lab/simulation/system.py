@@ -110,7 +110,9 @@ class SystemLoad:
         spec, workers = draw_members(source, spec, mode) if elastic else (spec, spec.ranks)
         self.training: Training = self._steps(seed, *draw_codecs(seed, spec))
         self.lease_ms = source.choice((600, 1200) if elastic else (2500, 5000))
-        self.leader_options = LeaderOptions(window_blocks=source.choice((1, 2, 3, 16)))
+        # The blocks are small, so only a lower limit sends some or all runs to the sum thread.
+        loop_bytes = stream(seed, "sums").choice((1, 4096, 1 << 20))
+        self.leader_options = LeaderOptions(window_blocks=source.choice((1, 2, 3, 16)), loop_bytes_max=loop_bytes)
         self._deaths = (draw_absences if elastic else draw_deaths)(source, workers, load_ms)
         self._stalls = draw_absences(source, workers, load_ms) if elastic else []
         self._count = workers

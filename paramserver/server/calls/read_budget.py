@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 
 
 class RetainedBuffers:
@@ -33,26 +33,26 @@ class RetainedBuffers:
         """Whether more than half of the limit is in use."""
         return 2 * self.bytes > self.bytes_max
 
-    def take(self, payload: memoryview | bytes) -> bool:
-        """Add a holder of the buffer. Return False instead if that would exceed the limit."""
-        key = _identity(payload)
-        count = self._count.get(key, 0)
-        if not count:
-            if self.bytes + len(payload) > self.bytes_max:
-                return False
-            self.bytes += len(payload)
-            self.bytes_most = max(self.bytes_most, self.bytes)
-        self._count[key] = count + 1
+    def take(self, payloads: Sequence[memoryview | bytes]) -> bool:
+        """Add a holder of these buffers. Return False instead if that would exceed the limit."""
+        keys, added = list(map(_identity, payloads)), 0
+        for key, payload in zip(keys, payloads, strict=True):
+            added += 0 if key in self._count else len(payload)
+        if added and self.bytes + added > self.bytes_max:
+            return False
+        self.bytes += added
+        self.bytes_most = max(self.bytes_most, self.bytes)
+        for key in keys:
+            self._count[key] = self._count.get(key, 0) + 1
         return True
 
-    def give(self, payload: memoryview | bytes) -> None:
-        key = _identity(payload)
-        count = self._count[key] - 1
-        if count:
-            self._count[key] = count
-        else:
-            del self._count[key]
-            self.bytes -= len(payload)
+    def give(self, payloads: Sequence[memoryview | bytes]) -> None:
+        for payload in payloads:
+            key = _identity(payload)
+            self._count[key] -= 1
+            if not self._count[key]:
+                del self._count[key]
+                self.bytes -= len(payload)
 
 
 def _identity(payload: memoryview | bytes) -> int:

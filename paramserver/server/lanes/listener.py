@@ -1,4 +1,4 @@
-"""Accepts data connections (lanes) from clients, and serves push streams on them.
+"""Accepts data connections (lanes) from clients.
 
 A lane is a TCP connection that carries gradients and weights outside gRPC (`paramserver.net.lanes`). The server offers
 a single-use key within an authenticated gRPC call. A new connection becomes a lane only if its first message (the
@@ -6,15 +6,11 @@ hello) presents that key in time. Any other connection is closed and counted, an
 
 If too many connections have not sent a key yet, the server finds the host with the most such connections and closes the
 oldest of them.
-
-The lane's threads move the bytes (`pool.py`), and the event loop handles only references to frames. The threads
-limit how many received frames wait for the leader, and `StreamOutbox` limits the queued replies.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import secrets
 import socket
 from collections import Counter
@@ -22,21 +18,13 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import TypeVar
 
-from paramserver.common.errors import Reason, Refusal, invalid
+from paramserver.common.errors import invalid
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.consensus.runtime.threads.mailbox import PostLetter
 from paramserver.consensus.transport.addresses import places
 from paramserver.consensus.transport.listening_socket import ListeningSocket
 from paramserver.net import lanes
-from paramserver.net.lane_threads import LaneCallbacks, notify
-from paramserver.server.lanes.outbox import StreamOutbox
-from paramserver.server.lanes.pool import LaneThreadPool, LaneTransport, WhileSmall
+from paramserver.server.lanes.pool import LaneThreadPool
 from paramserver.server.observe.counters import Counters
-from paramserver.server.observe.load import StreamLoad
-from paramserver.server.shard.leader.streams import ArrivedFrames, RankStream, Stream
-from paramserver.wire.frames import PushFrame, block_header, join_push
-
-log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -208,134 +196,3 @@ class LaneListener:
     def _forget(self, connection: socket.socket) -> None:
         asyncio.get_running_loop().remove_reader(connection.fileno())
         self._unknown.pop(connection).end.cancel()
-
-
-class PushLane:
-    """Serves one push stream on a lane.
-
-    `post` schedules functions to run in order on the event loop. Any thread may call it. `stalled` returns the error
-    for a client that has stopped reading.
-    """
-
-    def __init__(
-        self,
-        lane: lanes.Lane,
-        stream: Stream,
-        outbox: StreamOutbox,
-        load: StreamLoad,
-        *,
-        carrier: Callable[[lanes.Lane, LaneCallbacks], LaneTransport],
-        post: PostLetter,
-        stalled: Callable[[], Refusal],
-    ) -> None:
-        self._lane = lane
-        self._outbox = outbox
-        self._load = load
-        self._notify = partial(notify, post)
-        self._stalled = stalled
-        self._needs_prompt_wakeup = False
-        """Whether the sending thread should wake the event loop after each reply that it has sent. If this is false,
-        the loop learns of sent replies the next time that it wakes for another reason.
-        """
-        self._threads = carrier(lane, LaneCallbacks(received=self._received, sent=self._sent, ended=self._ended))
-        self._small = self._threads if isinstance(self._threads, WhileSmall) else None
-        self._stream = stream
-        self._arrived = ArrivedFrames(
-            stream,
-            may=lambda: outbox.listener is not None and outbox.room.is_set(),
-            offered=partial(self._offered, outbox, load),
-            admitted=self._threads.taken,
-        )
-        self._over: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-    async def serve(self) -> None:
-        """Run until the client or the leader ends the stream. If the leader ends it, `outbox.refusal` is set."""
-        self._outbox.listener = self._send_replies
-        self._threads.start()
-        try:
-            self._send_replies()
-            await self._over
-        finally:
-            self._outbox.listener = None
-            self._threads.close()
-
-    # --- On the event loop
-
-    def _send_replies(self) -> None:
-        """Pass new replies to the sending thread, and end the stream if it is finished and all replies are sent."""
-        self._needs_prompt_wakeup = self._outbox.needs_prompt_wakeup
-        while (reply := self._outbox.take()) is not None:
-            self._threads.send(block_header(reply), reply.payload)
-        done = self._outbox.refusal is not None or self._outbox.complete
-        if done and self._outbox.next() is None:
-            self._lane.finish()
-            self._end()
-
-    def _written(self) -> None:
-        if self._outbox.listener is not None and (reply := self._outbox.next()) is not None:
-            self._load.returned(len(reply.payload))
-            self._outbox.written()
-            self._send_replies()
-            self._arrived.deliver_queued()
-
-    def _offer_at_once(self, frame: PushFrame) -> bool:
-        """Pass a plain push to the leader without the queues, if the event loop itself has received it."""
-        small, stream, outbox = self._small, self._stream, self._outbox
-        if small is None or not small.is_on_loop or not isinstance(stream, RankStream) or outbox.next() is not None:
-            return False
-        if not stream.offer_at_once(frame, self._respond_at_once):
-            return False
-        self._offered(outbox, self._load, frame)
-        small.taken()
-        return True
-
-    def _respond_at_once(self, header: bytes) -> bool:
-        if self._small is None or self._outbox.finished or not self._small.send_at_once(header):
-            return False
-        self._outbox.unanswered -= 1
-        return True
-
-    @staticmethod  # A reference cycle through `_arrived` would keep a closed lane's frames in memory.
-    def _offered(outbox: StreamOutbox, load: StreamLoad, frame: PushFrame) -> None:
-        outbox.unanswered += not frame.more
-        load.pushed(len(frame.payload))
-
-    def _refuse(self, refusal: Refusal, *, at_once: bool = False) -> None:
-        self._outbox.end(refusal)
-        if at_once:
-            self._end()
-
-    def _end(self) -> None:
-        if not self._over.done():
-            self._over.set_result(None)
-
-    # --- On the lane's threads
-
-    def _sent(self) -> None:
-        self._notify(self._written, wake=self._needs_prompt_wakeup)
-
-    def _received(self, header: bytes, payload: memoryview) -> None:
-        frame = join_push(header, payload)
-        if frame.hello is not None:
-            raise invalid("hello", "no hello on a data connection (lane)", "another one")
-        if not self._offer_at_once(frame):
-            self._notify(partial(self._arrived.add, frame))
-
-    def _ended(self, problem: Exception | None) -> None:
-        if problem is None:
-            self._notify(self._outbox.finish)
-        elif isinstance(problem, Refusal):
-            self._notify(partial(self._refuse, problem))
-        elif isinstance(problem, BlockingIOError):
-            self._notify(lambda: self._refuse(self._stalled(), at_once=True))
-        elif isinstance(problem, lanes.LaneBroken):
-            # The error is retryable, because a proxy may have lost some of the client's bytes.
-            broken = Refusal(Reason.NOT_READY, f"the data connection (lane) broke: {problem}", field="lane")
-            self._notify(partial(self._refuse, broken, at_once=True))
-        elif isinstance(problem, OSError):
-            # The connection broke. The client will reconnect and resend its unacknowledged frames.
-            self._notify(self._end)
-        else:
-            log.error("a lane failed", exc_info=problem)
-            defect = Refusal(Reason.INTERNAL, "this is a bug in the server; see its log")
-            self._notify(partial(self._refuse, defect, at_once=True))

@@ -22,8 +22,10 @@ from paramserver.net.lane_threads import LaneCallbacks, notify
 from paramserver.server.calls.handlers import Context
 from paramserver.server.lanes.listener import LaneListener
 from paramserver.server.lanes.pool import LaneThreadPool
+from paramserver.server.lanes.receiver import RunReceiver
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, block_header, encode_block
+from paramserver.wire.runs import Run
 
 SHARE = 4
 """Pulls may use at most 1 / SHARE of a node's lanes."""
@@ -53,9 +55,8 @@ class ServedPullLane:
         self._written = asyncio.Event()
         self._queued = self._done = 0
         """The numbers of the last frame that was queued, and of the last frame that was sent."""
-        self._threads = threads.carrier(
-            lane, LaneCallbacks(received=_nothing_comes, sent=self._sent, ended=self._ended)
-        )
+        callbacks = LaneCallbacks(received=_nothing_comes, sent=self._sent, ended=self._ended)
+        self._threads = threads.carrier(lane, RunReceiver(lane).runs(), callbacks)
         self._threads.start()
 
     async def write(self, frame: BlockFrame) -> None:
@@ -100,8 +101,8 @@ class ServedPullLane:
         self._notify(partial(self._end, problem))
 
 
-def _nothing_comes(header: bytes, payload: memoryview) -> None:
-    raise invalid("lane", "no data from the client during a pull", f"{len(header) + len(payload)} bytes")
+def _nothing_comes(_run: Run, size: int) -> None:
+    raise invalid("lane", "no data from the client during a pull", f"a frame with {size} bytes")
 
 
 class ServedPullLanes:

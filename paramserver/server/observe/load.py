@@ -41,9 +41,9 @@ class StreamLoad:
     def __init__(self, *counts: GroupLoad) -> None:
         self._counts = counts
 
-    def pushed(self, size: int) -> None:
+    def pushed(self, size: int, blocks: int = 1) -> None:
         for counts in self._counts:
-            counts.pushes += 1
+            counts.pushes += blocks
             counts.pushed_bytes += size
 
     def returned(self, size: int) -> None:

@@ -16,7 +16,7 @@ from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.masks import mask_of
 from paramserver.server.shard.machine.rank_values import AddGathered, order_of
 from paramserver.server.shard.machine.state import Shard
-from paramserver.wire.frames import PushFrame
+from paramserver.wire.runs import Run
 
 Order: TypeAlias = tuple[int, int]
 """The place of a gather in the training loop, as returned by `rank_values.order_of`."""
@@ -37,7 +37,7 @@ class GatherProgress:
         self._ranks: dict[Order, int] = {}
         """A bit mask of the ranks at each place. Most ranks are at the same place, so there are few entries."""
 
-    def note_push(self, stream: RankStream, frame: PushFrame, info: ShardInfo) -> None:
+    def note_push(self, stream: RankStream, run: Run, info: ShardInfo) -> None:
         """Record how far the rank has come, because a gather must not wait for a rank that has moved past it.
 
         Normally, a rank may push a step early and still join that step's gathers. A restarted rank is different.
@@ -45,8 +45,8 @@ class GatherProgress:
         gathers. It therefore counts as having passed them. The exception is a rank that saves its state on the
         servers at every step (`exact`), because it resumes at a known point.
         """
-        rank, step = stream.rank, frame.step
-        exact = frame.hold and bool(decode_plan(frame.plan, info.create.spec).tracked)
+        rank, step = stream.rank, run.step
+        exact = run.hold and bool(decode_plan(run.plan, info.create.spec).tracked)
         order = (step + 1, 0) if step == stream.hello.resumed_step and not exact else (step, step)
         if (before := self._orders.get(rank)) is not None and (others := self._ranks.pop(before) & ~(1 << rank)):
             self._ranks[before] = others

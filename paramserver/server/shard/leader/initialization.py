@@ -19,14 +19,15 @@ from paramserver.model.grouped_update import is_per_tensor
 from paramserver.numerics.codecs import check_size, decode
 from paramserver.numerics.types import FLOAT
 from paramserver.server.features import OMITTED, require
-from paramserver.server.shard.leader.open_sum import SumCommand
 from paramserver.server.shard.leader.proposer import SUM_THREAD, ShardProposer
 from paramserver.server.shard.leader.streams import InitialStream, StreamState
+from paramserver.server.shard.leader.summed import SumCommand
 from paramserver.server.shard.machine.commands import InitialBlock, encode_initial, new_buffer, scalars_trailer
 from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.results import Rejected, RejectReason, Stored
 from paramserver.server.shard.machine.state import Shard
-from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame, PushKind
+from paramserver.wire.frames import BlockStatus, PushKind
+from paramserver.wire.runs import Reply, Run
 
 
 class Initialization:
@@ -47,20 +48,20 @@ class Initialization:
         self._in_flight_max = in_flight_max
         self._lacking = lacking
 
-    def process_pending_frame(self) -> None:
+    def process_pending(self) -> None:
         stream = self._stream
         if stream.pending is None or stream.state is not StreamState.OPEN or stream.in_flight >= self._in_flight_max:
             return
-        frame, admitted = stream.pending
+        run, admitted = stream.pending
         info = self._shard.info
         try:
-            self._check(info, frame)
+            self._check(info, run)
         except Refusal as refusal:
             self._leader.end(stream, refusal)
             return
         sum_window = self._leader.sum_window
         if not sum_window.take(
-            self._bytes_of(info, frame), always=stream.in_flight == 0, later=self._leader.retry_pending_frames
+            self._bytes_of(info, run), always=stream.in_flight == 0, later=self._leader.retry_pending
         ):
             return
         stream.pending = None
@@ -69,29 +70,32 @@ class Initialization:
         self._leader.effects.post(
             self._leader.run,
             SUM_THREAD,
-            lambda: _encode(info, stream.hello.initialization_epoch, frame),
-            lambda made: self._encoded(frame, made, self._bytes_of(info, frame)),
+            lambda: _encode(info, stream.hello.initialization_epoch, run),
+            lambda made: self._encoded(run, made, self._bytes_of(info, run)),
         )
 
     @staticmethod
-    def _bytes_of(info: ShardInfo, frame: PushFrame) -> int:
-        return 4 * info.layout.block_elements(frame.block)
+    def _bytes_of(info: ShardInfo, run: Run) -> int:
+        return 4 * info.layout.block_elements(run.block)
 
-    def _check(self, info: ShardInfo, frame: PushFrame) -> None:
-        if frame.kind is not PushKind.INITIAL:
-            raise invalid("kind", "INITIAL", frame.kind.name)
-        if info.index_of(frame.block) is None:
-            raise info.not_here("block", frame.block)
+    def _check(self, info: ShardInfo, run: Run) -> None:
+        block = run.blocks[0]
+        if block.kind is not PushKind.INITIAL:
+            raise invalid("kind", "INITIAL", block.kind.name)
+        if len(run.blocks) > 1:
+            raise invalid("further", "one block of initial values per frame", len(run.blocks))
+        if info.index_of(run.block) is None:
+            raise info.not_here("block", run.block)
         loaded = info.create.loaded is not None
-        if problem := self._shard.part_problem(frame.block, frame.part, frame.scalars, loaded=loaded):
+        if problem := self._shard.part_problem(run.block, run.part, run.scalars, loaded=loaded):
             slots = self._shard.slots
             expected = f"0 to {slots}, with the optimizer's numbers beside part 0" if info.create.loaded else "0"
             raise invalid("part", expected, problem)
-        if frame.scalars and is_per_tensor(info.layout, frame.block, len(frame.scalars)):
+        if run.scalars and is_per_tensor(info.layout, run.block, len(run.scalars)):
             require(OMITTED, self._lacking, "a checkpoint whose pushes have omitted tensors")
-        check_size(frame.codec, len(frame.payload), info.layout.block_elements(frame.block))
+        check_size(block.codec, len(block.payload), info.layout.block_elements(run.block))
 
-    def _encoded(self, frame: PushFrame, made: SumCommand | Refusal, size: int) -> None:
+    def _encoded(self, run: Run, made: SumCommand | Refusal, size: int) -> None:
         for retry in self._leader.sum_window.give(size):
             self._leader.effects.post(retry)
         if self._stream.state is StreamState.OPEN:
@@ -99,20 +103,18 @@ class Initialization:
                 self._leader.end(self._stream, made)
             else:
                 self._leader.effects.post(
-                    self._leader.propose, made.payload, made.crc, lambda outcome: self._outcome(frame, outcome)
+                    self._leader.propose, made.payload, made.crc, lambda outcome: self._outcome(run, outcome)
                 )
         self._leader.effects.flush()
 
-    def _outcome(self, frame: PushFrame, outcome: Outcome) -> None:
+    def _outcome(self, run: Run, outcome: Outcome) -> None:
         stream = self._stream
         if stream.state is StreamState.OPEN:
             if isinstance(outcome, Committed) and isinstance(outcome.result, Stored):
                 stream.in_flight -= 1
-                stored = BlockFrame(
-                    block=frame.block, step=0, version=0, status=BlockStatus.STORED, term=self._leader.term
-                )
+                stored = Reply(status=BlockStatus.STORED, block=run.block, term=self._leader.term)
                 self._leader.effects.post(stream.sink.reply, stored)
-                self.process_pending_frame()
+                self.process_pending()
             elif isinstance(outcome, Committed):
                 self._leader.end(stream, self._not_stored(outcome.result))
             elif isinstance(outcome, Refused) and outcome.busy:
@@ -134,15 +136,8 @@ class Initialization:
         return Refusal(Reason.INVALID, message)
 
 
-def stream_open(info: ShardInfo, term: int) -> BlockFrame:
-    return BlockFrame(
-        block=info.create.first_block,
-        step=0,
-        version=0,
-        status=BlockStatus.STREAM_OPEN,
-        view=info.view.number,
-        term=term,
-    )
+def stream_open(info: ShardInfo, term: int) -> Reply:
+    return Reply(status=BlockStatus.STREAM_OPEN, block=info.create.first_block, view=info.view.number, term=term)
 
 
 def already_open(model: int) -> Refusal:
@@ -154,34 +149,35 @@ def already_open(model: int) -> Refusal:
     )
 
 
-def _encode(info: ShardInfo, epoch: int, frame: PushFrame) -> SumCommand | Refusal:
+def _encode(info: ShardInfo, epoch: int, run: Run) -> SumCommand | Refusal:
     """Validate the values and build their command, on the sum thread."""
-    if (found := crc32c(frame.payload)) != frame.crc:
+    block = run.blocks[0]
+    if (found := crc32c(block.payload)) != block.crc:
         return Refusal(
             Reason.CHECKSUM,
-            f"block {frame.block}: the payload's CRC32C is {found:#010x}, the header says {frame.crc:#010x}",
+            f"block {run.block}: the payload's CRC32C is {found:#010x}, the header says {block.crc:#010x}",
             field="crc",
             expected=f"{found:#010x}",
-            received=f"{frame.crc:#010x}",
+            received=f"{block.crc:#010x}",
         )
-    elements = info.layout.block_elements(frame.block)
-    buffer, content = new_buffer(elements, trailer=scalars_trailer(frame.scalars))
-    values = decode(frame.codec, frame.payload, elements, content.view(FLOAT))
-    if info.must_be_finite(frame.block) and not np.isfinite(values).all():
+    elements = info.layout.block_elements(run.block)
+    buffer, content = new_buffer(elements, trailer=scalars_trailer(run.scalars))
+    values = decode(block.codec, block.payload, elements, content.view(FLOAT))
+    if info.must_be_finite(run.block) and not np.isfinite(values).all():
         first = int(np.argmin(np.isfinite(values)))
-        tensor, place = info.layout.tensor_at(info.layout.block_slice(frame.block).start + first)
+        tensor, place = info.layout.tensor_at(info.layout.block_slice(run.block).start + first)
         received = f"{values[first]} in tensor {tensor!r} element {place}"
-        if not info.may_have_overflowed(frame.part, frame.scalars):
+        if not info.may_have_overflowed(run.part, run.scalars):
             return invalid("initial values", "finite numbers", received, reason=Reason.NON_FINITE)
     command = InitialBlock(
         model=info.create.model,
         generation=info.create.generation,
         epoch=epoch,
-        block=frame.block,
+        block=run.block,
         elements=elements,
         loaded=info.create.loaded is not None,
-        part=frame.part,
-        scalars=frame.scalars,
+        part=run.part,
+        scalars=run.scalars,
     )
     payload = encode_initial(command, buffer)
     return SumCommand(payload, crc32c(payload))

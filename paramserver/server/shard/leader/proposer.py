@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class ShardProposer(Protocol):
-    """The methods needed to turn frames into log entries. `ShardLeader` implements and documents them."""
+    """The methods needed to turn runs into log entries. `ShardLeader` implements and documents them."""
 
     group: GroupId
     effects: Effects
@@ -32,7 +32,7 @@ class ShardProposer(Protocol):
 
     def propose(self, payload: Payload, crc: int, done: Callable[[Outcome], None]) -> None: ...
 
-    def retry_pending_frames(self) -> None: ...
+    def retry_pending(self) -> None: ...
 
     def end(self, stream: Stream, refusal: Refusal) -> None: ...
 
@@ -40,7 +40,7 @@ class ShardProposer(Protocol):
 
 
 class AggregatorHost(ShardProposer, Protocol):
-    """The additional members that a `GradientAggregator` and the `StreamRegistry` need from `ShardLeader`."""
+    """The additional members that a `ModelPushes` and the `StreamRegistry` need from `ShardLeader`."""
 
     step_metrics: StepObserver
     options: LeaderOptions
@@ -49,7 +49,7 @@ class AggregatorHost(ShardProposer, Protocol):
     @property
     def accepts_gradients(self) -> bool: ...
 
-    def count(self, name: str) -> None: ...
+    def count(self, name: str, amount: int = 1) -> None: ...
 
     def alarm(self, message: str) -> None: ...
 

@@ -1,25 +1,40 @@
-"""Builds the responses and errors that a group's leader sends on push streams.
+"""Builds the replies and errors that a group's leader sends on push streams. This code runs on the event loop.
 
-`GradientAggregator` inherits from `PushResponder` and decides when to respond. This code runs on the event loop.
+A reply covers consecutive blocks of one run. It is therefore never larger than the run allows, and a stream that sends
+single blocks gets single blocks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Container, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple, TypeAlias
 
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.numerics.codecs import Codec
-from paramserver.server.shard.leader.block_sum import BlockSum
-from paramserver.server.shard.leader.open_sum import HeaderlessSum
 from paramserver.server.shard.leader.proposer import SUM_THREAD, AggregatorHost
-from paramserver.server.shard.leader.streams import RankStream, StreamState
-from paramserver.server.shard.machine.encodings import EncodedBlock
+from paramserver.server.shard.leader.streams import RankStream, Request, StreamState
+from paramserver.server.shard.leader.summed import Summed
+from paramserver.server.shard.machine.encodings import Encodings
 from paramserver.server.shard.machine.info import ShardInfo
-from paramserver.server.shard.machine.results import RejectedRows, Updated
+from paramserver.server.shard.machine.results import RejectedRows
 from paramserver.server.shard.machine.state import BlockVersion, Shard
-from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame
+from paramserver.wire.block_runs import runs_of
+from paramserver.wire.frames import BlockStatus
+from paramserver.wire.runs import BlockReply, Reply
+
+Due: TypeAlias = Mapping[Request, Sequence[int]]
+"""The ascending indexes of the blocks to which each request gets a response."""
+
+
+class _Form(NamedTuple):
+    """What an acknowledgement depends on besides the blocks. Streams with equal forms share it."""
+
+    step: int
+    wanted: tuple[int, ...]
+    codec: Codec
+    wants_digests: bool
 
 
 class PushResponder:
@@ -34,130 +49,160 @@ class PushResponder:
         """
         self._leader = leader
 
-    def _report_sum(self, block_sum: BlockSum, streams: Iterable[RankStream]) -> None:
-        """Report a complete sum to the streams that need it before the update.
+    def _notify(self, stream: RankStream, status: BlockStatus, block: int, step: int, **fields: Any) -> None:
+        """Send a reply that concerns the stream, and no particular block."""
+        view, term = self.info.view.number, self._leader.term
+        reply = Reply(status=status, block=block, step=step, version=step, view=view, term=term, **fields)
+        self._leader.effects.post(stream.sink.reply, reply)
 
-        If the step uses gradient clipping, each rank gets the block's norm and combines the norms of all blocks (S16
-        one-norm). Ranks that update their own copy of the model also get the sum's values.
+    def _report_sums(self, summed: Summed, due: Due, *, needs_norms: bool) -> None:
+        """Report complete sums to the streams that need them before the update.
+
+        If the step uses gradient clipping, each rank gets the blocks' norms and combines the norms of all blocks (S16
+        one-norm). Ranks that update their own copy of the model also get the sums' values.
         """
-        if (summed := block_sum.summed) is None:
-            return
-        frames: dict[bool, BlockFrame] = {}
-        for stream in streams:
-            wants = stream.hello.want_sums
-            if stream.state is StreamState.OPEN and (wants or (block_sum.clips and block_sum.holders)):
-                if wants not in frames:
-                    frames[wants] = self._sum_frame(block_sum, summed, with_values=wants)
-                self._leader.effects.post(stream.sink.reply, frames[wants])
+        shared: dict[tuple[range, bool], Reply] = {}
+        for request, indexes in due.items():
+            stream, with_values = request.stream, request.stream.hello.want_sums
+            if stream.state is StreamState.OPEN and (with_values or needs_norms):
+                for span in _consecutive(indexes):
+                    if (span, with_values) not in shared:
+                        shared[span, with_values] = self._sums_reply(summed, span, with_values=with_values)
+                    self._leader.effects.post(stream.sink.reply, shared[span, with_values])
 
-    def _sum_frame(self, block_sum: BlockSum, summed: HeaderlessSum, *, with_values: bool) -> BlockFrame:
-        step, grouped = block_sum.step, summed.command.grouped
-        fields: dict[str, Any] = {"norm": summed.norm, "scalars": summed.squares}
-        if with_values:
-            fields |= {"divisor": self.info.divisor, "absent": 0 if grouped is None else grouped.absent}
-        values = summed.values if with_values else None
-        return self._frame(block_sum.block, step, step, BlockStatus.SUMMED, values, **fields)
-
-    def _reply(self, block_sum: BlockSum, result: Updated) -> None:
-        """Acknowledge an applied sum. Streams that want the same codec share one frame, so it is encoded only once."""
-        alike: dict[Codec | None, list[RankStream]] = {}
-        identical = len(block_sum.checksums) == 1 < block_sum.contributors.bit_count()
-        for stream, wants in block_sum.waiting.items():
-            alike.setdefault(stream.hello.weights_codec if wants else None, []).append(stream)
-        for codec, streams in alike.items():
-            self._answer(streams, codec, block_sum.index, block_sum.step, BlockStatus.APPLIED, result, identical)
-
-    def _reply_behind(self, stream: RankStream, index: int, step: int, wants: bool) -> None:
-        """Respond to a step that is already applied, with the block's current version and weights."""
-        if stream.state is not StreamState.OPEN:
-            return
-        now = self.shard.block_versions[index]
-        codec = stream.hello.weights_codec if wants else None
-        self._answer([stream], codec, index, step, BlockStatus.DUPLICATE, now)
-
-    def _answer(
-        self,
-        streams: list[RankStream],
-        codec: Codec | None,
-        index: int,
-        step: int,
-        status: BlockStatus,
-        state: Updated | BlockVersion,
-        identical: bool = False,
-    ) -> None:
-        """Respond with the weights in `codec`, or without weights if `codec` is None.
-
-        If the apply thread has not encoded the weights already, the sum thread encodes them.
-        """
-        block, encodings = self.info.block_at(index), state.encodings
-        codec = None if codec is None else self.info.codec_of(block, codec)
-        fields: dict[str, Any] = {"norm": state.norm, "identical": identical}
-        if any(stream.hello.want_sums for stream in streams):
-            digest = state.digest if isinstance(state, Updated) else state.digest_of(state.version)
-            fields |= {"digest": digest or b"", "learning_rate": self.info.steps.rate_at(step)}
-
-        def reply(encoded: EncodedBlock | None) -> None:
-            if encoded is None and encodings is not None:
-                fields["crc"] = state.crc  # The rank uses the CRC to check that its copy of the block is current.
-            frame = self._frame(block, step, state.version, status, encoded, **fields)
-            for stream in streams:
-                if stream.state is StreamState.OPEN:
-                    self._leader.effects.post(stream.sink.reply, frame)
-
-        def made(encoded: EncodedBlock) -> None:
-            reply(encoded)
-            self._leader.effects.flush()
-
-        encoded = encodings.ready(codec) if encodings is not None and codec is not None else None
-        if encoded is not None or encodings is None or codec is None:
-            reply(encoded)
-        else:
-            wanted = codec
-            self._leader.effects.post(self._leader.run, SUM_THREAD, lambda: encodings.make(wanted), made)
-
-    def _frame(
-        self,
-        block: int,
-        step: int,
-        version: int,
-        status: BlockStatus,
-        encoded: EncodedBlock | None = None,
-        **fields: Any,
-    ) -> BlockFrame:
-        if encoded is not None:
-            fields |= {"codec": encoded.codec, "crc": encoded.crc, "payload": encoded.payload}
-        return BlockFrame(
-            block=block,
-            step=step,
-            version=version,
-            status=status,
+    def _sums_reply(self, summed: Summed, span: range, *, with_values: bool) -> Reply:
+        blocks = summed.blocks[span.start - summed.indexes.start : span.stop - summed.indexes.start]
+        return Reply(
+            status=BlockStatus.SUMMED,
+            block=self.info.block_at(span.start),
+            step=summed.step,
+            version=summed.step,
+            blocks=blocks if with_values else [BlockReply(norm=block.norm) for block in blocks],
             view=self.info.view.number,
             term=self._leader.term,
-            warnings=self.shard.warnings(block),
-            **fields,
+            divisor=self.info.divisor if with_values else 0,
+            scalars=summed.squares,
         )
 
-    def _far_ahead(self, frame: PushFrame, version: int) -> Refusal:
-        return Refusal(
-            Reason.FAR_AHEAD,
-            f"block {frame.block}: expected a step up to {version + 1}, received {frame.step}",
-            field="step",
-            expected=f"at most {version + 1}",
-            received=str(frame.step),
-            hint="a worker computes step s from version s of every block",
-            version=version,
+    def _acknowledge(self, due: Due, status: BlockStatus, identical: Container[int] = ()) -> None:
+        """Respond with the blocks' current versions. `identical` has the blocks to which all ranks sent the same."""
+        alike: dict[tuple[Any, ...], list[RankStream]] = {}
+        for request, indexes in due.items():
+            hello = request.stream.hello
+            key = tuple(indexes), request.step, request.wanted, hello.weights_codec, hello.want_sums
+            alike.setdefault(key, []).append(request.stream)
+        for (indexes, *form), streams in alike.items():
+            self._respond(streams, _Form(*form), status, self._states_of(indexes), identical)
+
+    def _states_of(self, indexes: Iterable[int]) -> list[tuple[int, list[BlockVersion]]]:
+        """Divide the blocks into those that share a reply. Return the first index and the states of each share."""
+        spans: list[tuple[int, list[BlockVersion]]] = []
+        following = None
+        for index in indexes:
+            state = self.shard.block_versions[index]
+            if following != (index, state.version, state.clocks):
+                spans.append((index, []))
+            spans[-1][1].append(state)
+            following = index + 1, state.version, state.clocks
+        return spans
+
+    def _respond(
+        self,
+        streams: list[RankStream],
+        form: _Form,
+        status: BlockStatus,
+        spans: list[tuple[int, list[BlockVersion]]],
+        identical: Container[int],
+    ) -> None:
+        """Send the acknowledgements. If the apply thread has not encoded the weights, the sum thread does so first."""
+        for first, states in spans:
+            reply = self._acknowledgement(form, status, first, states, identical)
+            unencoded = self._add_weights(reply, form, first, states) if form.wanted else ()
+            if unencoded:
+                encode, send = partial(_encode_weights, reply, unencoded), partial(self._send_encoded, streams)
+                self._leader.effects.post(self._leader.run, SUM_THREAD, encode, send)
+            else:
+                self._send(streams, reply)
+
+    def _acknowledgement(
+        self, form: _Form, status: BlockStatus, first: int, states: list[BlockVersion], identical: Container[int]
+    ) -> Reply:
+        """Build a reply without weights. A rank uses each CRC to check that its copy of the block is current."""
+        info, blocks = self.info, []
+        warnings: tuple[str, ...] = ()
+        for index, state in enumerate(states, first):
+            digest = state.digest_of(state.version) or b"" if form.wants_digests else b""
+            blocks.append(BlockReply(Codec.FP32, state.crc, b"", state.norm, 0, digest))
+            warnings += self.shard.warnings(info.block_at(index))
+        return Reply(
+            status=status,
+            block=info.block_at(first),
+            step=form.step,
+            version=states[0].version,
+            blocks=blocks,
+            view=info.view.number,
+            term=self._leader.term,
+            clocks=states[0].clocks,
+            identical=all(map(identical.__contains__, range(first, first + len(states)))),
+            warnings=warnings,
+            learning_rate=info.steps.rate_at(form.step) if form.wants_digests else None,
         )
 
-    def _out_of_order(self, frame: PushFrame, skipped: int) -> Refusal:
-        expected = self.info.block_at(skipped)
-        return Refusal(
-            Reason.OUT_OF_ORDER,
-            f"block {frame.block} of step {frame.step}: expected block {expected} before it",
-            field="block",
-            expected=str(expected),
-            received=str(frame.block),
-            hint="every rank sends the blocks of a step in ascending order",
-        )
+    def _add_weights(
+        self, reply: Reply, form: _Form, first: int, states: list[BlockVersion]
+    ) -> list[tuple[BlockReply, Encodings]]:
+        """Put the wanted weights into the reply, and return the blocks whose weights are not encoded yet."""
+        unencoded = []
+        for index, (block, state) in enumerate(zip(reply.blocks, states, strict=True), first):
+            if index in form.wanted and state.encodings is not None:
+                block.codec = self.info.codec_of(self.info.numbers[index], form.codec)
+                if (encoded := state.encodings.ready(block.codec)) is None:
+                    unencoded.append((block, state.encodings))
+                else:
+                    _, block.payload, block.crc = encoded
+        return unencoded
+
+    def _send(self, streams: list[RankStream], reply: Reply) -> None:
+        for stream in streams:
+            if stream.state is StreamState.OPEN:
+                self._leader.effects.post(stream.sink.reply, reply)
+
+    def _send_encoded(self, streams: list[RankStream], reply: Reply) -> None:
+        self._send(streams, reply)
+        self._leader.effects.flush()
+
+
+def _encode_weights(reply: Reply, unencoded: list[tuple[BlockReply, Encodings]]) -> Reply:
+    for block, encodings in unencoded:
+        _, block.payload, block.crc = encodings.make(block.codec)
+    return reply
+
+
+def _consecutive(indexes: Iterable[int]) -> list[range]:
+    return [range(first, first + count) for first, count in runs_of(indexes)]
+
+
+def far_ahead(block: int, step: int, version: int) -> Refusal:
+    return Refusal(
+        Reason.FAR_AHEAD,
+        f"block {block}: expected a step up to {version + 1}, received {step}",
+        field="step",
+        expected=f"at most {version + 1}",
+        received=str(step),
+        hint="a worker computes step s from version s of every block",
+        version=version,
+    )
+
+
+def out_of_order(block: int, step: int, expected: int) -> Refusal:
+    return Refusal(
+        Reason.OUT_OF_ORDER,
+        f"block {block} of step {step}: expected block {expected} before it",
+        field="block",
+        expected=str(expected),
+        received=str(block),
+        hint="every rank sends the blocks of a step in ascending order",
+    )
 
 
 def table_full(result: RejectedRows) -> Refusal:

@@ -1,222 +1,109 @@
-"""Merges the table rows that the ranks send to a group for one step, and splits the result into log commands.
+"""Merges the table rows that the ranks send to a group for one step, and cuts the result into pieces for the log.
 
 Rows with the same key are added in a fixed tree over the ranks (S4 fixed-sum-tree). The result does not depend on the
-order of arrival, or on which other keys the group stores. This code runs on the sum thread.
+order of arrival, or on which other keys the group stores.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import fields
-from functools import reduce
 
-import numpy as np
-
-from paramserver.common.checksum import crc32c, joined_crc32c
-from paramserver.common.errors import Reason, Refusal, invalid
-from paramserver.consensus.core.dataclass import dataclass
-from paramserver.model.gradient_limits import first_invalid_row, row_limit
-from paramserver.model.spec import NonFinite
-from paramserver.numerics.codecs import Codec
-from paramserver.numerics.norms import NO_NORM, SKIPPED, exact_sum
+from paramserver.common.checksum import crc32c
+from paramserver.common.errors import invalid
+from paramserver.model.gradient_limits import first_invalid_row
+from paramserver.numerics.norms import SKIPPED, exact_sum
 from paramserver.numerics.tables.batches import merged, norms
-from paramserver.server.shard.leader.open_sum import (
-    HeaderlessSum,
-    SumCommand,
-    SumFailure,
-    check_crc,
-    clipping_norm,
-    completed,
-    expected_instead,
-)
-from paramserver.server.shard.machine.commands import HEADER_BYTES, Buffer, GroupedFields, UpdateBlock
-from paramserver.server.shard.machine.info import ShardInfo
-from paramserver.server.shard.machine.tables.commands import UpdateRows, encode_rows, header
-from paramserver.server.shard.machine.tables.shard import buckets_of
-from paramserver.wire.frames import PAYLOAD_BYTES_MAX, PushFrame, PushKind
-from paramserver.wire.table_frames import Batches, cut, joined, pack, unpack
-
-_SHARED_FIELDS = tuple(field.name for field in fields(UpdateBlock))
-
-
-@dataclass(frozen=True, slots=True)
-class SummedRows(HeaderlessSum):
-    """The merged rows of a step. `pieces` holds each command without its header, and the CRC32C of its rows."""
-
-    pieces: tuple[tuple[Buffer, int], ...] = ()
-    plan: bytes = b""
-
-    def complete(self, norm: float = NO_NORM) -> SumCommand:
-        if norm == SKIPPED:
-            return HeaderlessSum.complete(self, norm)
-        plan = self.plan
-        sizes = [len(buffer) - HEADER_BYTES - len(plan) for buffer, _ in self.pieces]
-        crcs = [crc for _, crc in self.pieces]
-        checksum = reduce(lambda crc, piece: joined_crc32c(crc, *piece), zip(crcs[1:], sizes[1:], strict=True), crcs[0])
-        shared = {name: getattr(self.command, name) for name in _SHARED_FIELDS}
-        entries = []
-        for number, ((buffer, crc), size) in enumerate(zip(self.pieces, sizes, strict=True)):
-            head = header(
-                UpdateRows(**shared, piece=number, pieces=len(sizes), checksum=checksum, plan=plan, norm=norm)
-            )
-            buffer.data[:HEADER_BYTES], buffer.data[HEADER_BYTES + size :] = head, plan
-            buffer.flags.writeable = False
-            crc = joined_crc32c(crc32c(head), crc, size)
-            entries.append(SumCommand(buffer.data, crc32c(plan, crc)))
-        return SumCommand(entries[0].payload, entries[0].crc, tuple(entries[1:]))
+from paramserver.server.shard.leader.sum_rules import SumRules
+from paramserver.server.shard.leader.summed import Summed, expected_instead, not_finite, wrong_crc
+from paramserver.server.shard.machine.commands import HEADER_BYTES
+from paramserver.wire.frames import PushKind
+from paramserver.wire.runs import BlockReply, Contribution, payload_of
+from paramserver.wire.table_frames import Batches, Bytes, cut, joined, pack, unpack
 
 
 class RowSum:
-    """The implementation of `paramserver.server.shard.leader.sum_kinds.Sum` for the rows of tables."""
+    """Accepts one contribution from each rank, in any order. Only one thread at a time may use an instance."""
 
-    def __init__(self, info: ShardInfo, block: int, step: int, plan: bytes = b"", *, clips: bool = False) -> None:
-        self.abandoned = False
-        self.info = info
-        self._block = block
-        self._step = step
-        self._plan = plan
-        self._clips = clips
-        self._tables = info.create.spec.tables
+    __slots__ = ("_arrived", "_encoded", "_skips", "block", "index", "missing", "received_bytes", "step")
+
+    def __init__(self, rules: SumRules, index: int, step: int) -> None:
+        self.index = index
+        self.block = rules.info.block_at(index)
+        self.step = step
+        self.missing = rules.ranks
+        self.received_bytes = 0
+        """The size of all admitted contributions. Only the event loop uses this attribute."""
         self._skips = False
         self._arrived: dict[int, Batches] = {}
+        """The rows by leaf of the sum tree."""
+        self._encoded: list[Bytes] = []
+        """The rows as they arrived, if they are the only contribution."""
 
-    @staticmethod
-    def check(_info: ShardInfo, frame: PushFrame, /) -> None:
-        if frame.codec is not Codec.FP32:
-            raise invalid("codec", "FP32 for the rows of tables", frame.codec.name)
-
-    @staticmethod
-    def window_bytes(_info: ShardInfo, _block: int, /) -> int:
-        """Return the memory to reserve for one contribution.
-
-        The amount is fixed, although contributions vary in size. The stream has already enforced their size limit.
-        """
-        return PAYLOAD_BYTES_MAX
-
-    @classmethod
-    def alone(cls, info: ShardInfo, rank: int, frame: PushFrame) -> SumCommand | SumFailure:
-        """Rows that fit into one entry are logged as they arrived, because there is nothing to merge."""
-        own, create = cls(info, frame.block, frame.step, frame.plan), info.create
-        if frame.earlier or not 0 < len(frame.payload) <= create.spec.block_bytes:
-            return completed(own.take(rank, frame))
-        try:
-            batches = own._checked(rank, frame)
-        except Refusal as refusal:
-            return SumFailure(rank, refusal)
-        if all(batch is None for batch in batches):
-            return completed(own.take(rank, frame))
-        command = UpdateRows(
-            model=create.model,
-            generation=create.generation,
-            view=info.view.number,
-            block=frame.block,
-            step=frame.step,
-            kind=PushKind.GRADIENT,
-            contributors=info.contributors,
-            count=info.count,
-            elements=0,
-            grouped=GroupedFields(frame.plan) if create.spec.param_groups else None,
-            piece=0,
-            pieces=1,
-            checksum=frame.crc,
-            plan=frame.plan,
-            rows=frame.payload,
-        )
-        payload = encode_rows(command)
-        return SumCommand(memoryview(payload), crc32c(payload))
-
-    def take(self, rank: int, frame: PushFrame) -> HeaderlessSum | SumFailure | None:
-        if self.abandoned:
-            return None
-        with np.errstate(all="ignore"):
+    def add(self, rules: SumRules, rank: int, pieces: Sequence[Contribution]) -> None:
+        """Add a rank's rows, which arrived in these pieces. Raise `Refusal` before any change if they are invalid."""
+        tables, kind = rules.info.create.spec.tables, pieces[-1].kind
+        batches: Batches = [None] * len(tables)
+        if kind is PushKind.GRADIENT:
+            for piece in pieces:
+                if (found := crc32c(piece.payload)) != piece.crc:
+                    raise wrong_crc(rank, self.block, self.step, found, piece.crc)
+            data = joined(list(map(payload_of, pieces)))
             try:
-                self._arrived[rank] = self._checked(rank, frame)
-            except Refusal as refusal:
-                return SumFailure(rank, refusal)
-            self._skips |= frame.kind is PushKind.SKIP
-            if len(self._arrived) < len(self.info.members):
-                return None
-            try:
-                return self._summed()
-            except Refusal as refusal:
-                return SumFailure(None, refusal)
+                batches = unpack(tables, rules.buckets, data)
+            except ValueError as error:
+                raise invalid("rows", "the sorted rows of this group's part", str(error)) from None
+            self._check_finite(rules, batches, rules.row_limits, rank)
+            self._encoded = [data] if rules.ranks == 1 else []
+        self._arrived[rules.leaves.get(rank, 0)] = batches
+        self._skips |= kind is PushKind.SKIP
+        self.missing -= 1
 
-    def _checked(self, rank: int, frame: PushFrame) -> Batches:
-        if frame.kind is not PushKind.GRADIENT:
-            return [None] * len(self._tables)
-        frames = (*frame.earlier, frame)
-        for one in frames:
-            check_crc(rank, one, crc32c(one.payload))
-        try:
-            batches = unpack(self._tables, buckets_of(self.info), joined([one.payload for one in frames]))
-        except ValueError as error:
-            raise invalid("rows", "the sorted rows of this group's part", str(error)) from None
-        self._check_finite(batches, f"rank {rank}", rank, limited=True)
-        return batches
-
-    def _summed(self) -> HeaderlessSum:
-        by_rank, self._arrived = [self._arrived[rank] for rank in self.info.members], {}
+    def finish(self, rules: SumRules, contributors: int) -> Summed:
+        """Merge the rows, once no contribution is `missing`. Raise `Refusal` if a sum overflows."""
+        spec, arrived, encoded = rules.info.create.spec, self._arrived, self._encoded
+        self._arrived, self._encoded = {}, []
+        summed = Summed(rules, self.step, contributors, range(self.index, self.index + 1), PushKind.EMPTY, [])
         if self._skips:
-            return HeaderlessSum(self._command(PushKind.SKIP), None, 0, SKIPPED, False)
-        if all(batch is None for batches in by_rank for batch in batches):
-            return HeaderlessSum(self._command(PushKind.EMPTY), None, 0, 0.0, False)
-        total = by_rank[0]
-        if len(by_rank) > 1:
-            by_table = zip(self._tables, zip(*by_rank, strict=True), strict=True)
-            total = [merged(table, own) if any(one is not None for one in own) else None for table, own in by_table]
-            self._check_finite(total, "the sum over all ranks", 0, limited=False)
-        squares = self._squares(total) if self._clips else []
-        norm = math.sqrt(math.fsum(squares)) if all(map(math.isfinite, squares)) else SKIPPED
-        buffers = cut(pack(total), self.info.create.spec.block_bytes, head=HEADER_BYTES, tail=len(self._plan))
-        pieces = tuple((one, crc32c(one.data[HEADER_BYTES : len(one) - len(self._plan)])) for one in buffers)
-        exact = () if norm == SKIPPED else exact_sum(squares)
-        return SummedRows(self._command(PushKind.GRADIENT), None, 0, norm, False, exact, pieces, self._plan)
+            summed.kind, summed.blocks = PushKind.SKIP, [BlockReply(norm=SKIPPED)]
+            return summed
+        total, norm = arrived[0] if rules.ranks == 1 else self._merged(rules, arrived), 0.0
+        if total.count(None) < len(total):
+            if rules.clips:
+                norm, summed.squares = _norm_and_squares(rules, total)
+            summed.kind, tail = PushKind.GRADIENT, len(rules.plan)
+            buffers = cut(encoded or pack(total), spec.block_bytes, head=HEADER_BYTES, tail=tail)
+            summed.pieces = [(one, crc32c(one.data[HEADER_BYTES : len(one) - tail])) for one in buffers]
+        summed.blocks = [BlockReply(norm=norm)]
+        return summed
 
-    def _squares(self, batches: Batches) -> Sequence[float]:
-        """Return the squared norm of the mean gradient in each hash bucket.
+    def _merged(self, rules: SumRules, arrived: dict[int, Batches]) -> Batches:
+        by_leaf = [arrived[leaf] for leaf in range(rules.ranks)]
+        by_table = zip(rules.info.create.spec.tables, zip(*by_leaf, strict=True), strict=True)
+        total = [merged(table, own) if any(one is not None for one in own) else None for table, own in by_table]
+        self._check_finite(rules, total, [math.inf] * len(total), None)
+        return total
 
-        Buckets never span groups, so the values do not depend on the number of groups (T4 any-number-of-groups).
-        """
-        pairs = zip(self._tables, batches, strict=True)
-        means = [
-            norm / self.info.divisor for table, batch in pairs if batch is not None for norm in norms(table, batch)
-        ]
-        return [mean * mean for mean in means]
-
-    def _check_finite(self, batches: Batches, who: str, rank: int, *, limited: bool) -> None:
-        """`limited` is true for the rows of one rank, whose limit leaves room for the sum."""
-        if (spec := self.info.create.spec).non_finite is NonFinite.ALLOW:
+    def _check_finite(self, rules: SumRules, batches: Batches, limits: Sequence[float], rank: int | None) -> None:
+        """Check the rows of a rank, whose limits leave room for the sum, or else the sum if `rank` is None."""
+        if not rules.must_be_finite:
             return
-        norm = clipping_norm(self.info, self._plan) if self._clips else None
-        for table, batch in zip(self._tables, batches, strict=True):
-            if batch is None:
-                continue
-            limit = row_limit(spec, table, norm) if limited else math.inf
-            if (found := first_invalid_row(batch, limit)) is not None:
-                expected = expected_instead(found[1], limit)
-                what = f"{found[1]} from {who} in table {table.name!r} at key {found[0]} (step {self._step})"
-                raise Refusal(
-                    Reason.NON_FINITE,
-                    f"gradient: expected {expected}, received {what}",
-                    field=table.name,
-                    expected=expected,
-                    received=what,
-                    hint="check the loss; a worker may skip the whole step, or the model's policy may allow it",
-                    rank=rank,
-                )
+        for table, batch, limit in zip(rules.info.create.spec.tables, batches, limits, strict=True):
+            if batch is not None and (found := first_invalid_row(batch, limit)) is not None:
+                (key, value), source = found, "the sum over all ranks" if rank is None else f"rank {rank}"
+                what = f"{value} from {source} in table {table.name!r} at key {key} (step {self.step})"
+                raise not_finite(table.name, expected_instead(value, limit), what, rank or 0)
 
-    def _command(self, kind: PushKind) -> UpdateBlock:
-        info = self.info
-        return UpdateBlock(
-            model=info.create.model,
-            generation=info.create.generation,
-            view=info.view.number,
-            block=self._block,
-            step=self._step,
-            kind=kind,
-            contributors=info.contributors,
-            count=info.count,
-            elements=0,
-            grouped=GroupedFields(self._plan) if info.create.spec.param_groups else None,
-        )
+
+def _norm_and_squares(rules: SumRules, batches: Batches) -> tuple[float, tuple[float, ...]]:
+    """Return the norm of the mean gradient, and numbers that add up exactly to its square.
+
+    The squares are computed per hash bucket. Buckets never span groups, so the values do not depend on the number of
+    groups (T4 any-number-of-groups).
+    """
+    pairs = zip(rules.info.create.spec.tables, batches, strict=True)
+    means = [norm / rules.info.divisor for table, batch in pairs if batch is not None for norm in norms(table, batch)]
+    squares = [mean * mean for mean in means]
+    if not all(map(math.isfinite, squares)):
+        return SKIPPED, ()
+    return math.sqrt(math.fsum(squares)), exact_sum(squares)

@@ -10,16 +10,16 @@ Only the leader has this state. The aggregator clears it when it drops its sums.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from functools import partial
-from itertools import groupby
 from weakref import WeakMethod
 
 from paramserver.common.checksum import crc32c
 from paramserver.consensus.runtime.interface import Outcome, Refused
-from paramserver.server.shard.leader.block_sum import BlockSum
+from paramserver.server.shard.leader.block_sum import CompleteRun
 from paramserver.server.shard.leader.proposer import ShardProposer
-from paramserver.server.shard.machine.commands import ApplyStaged, CreateShard, encode
+from paramserver.server.shard.machine.commands import ApplyStaged, encode
+from paramserver.server.shard.machine.info import ShardInfo
 
 COMMAND_BYTES_MAX = 16 << 20
 """The maximum bytes of weights that one command updates. If a snapshot is in progress, it retains the old version of
@@ -33,18 +33,18 @@ class ReleasedSums:
     `refused` is called if the log rejects a command for any reason other than being busy.
     """
 
-    def __init__(self, create: CreateShard, leader: ShardProposer, refused: Callable[[Refused], None]) -> None:
-        self._create = create
+    def __init__(self, info: ShardInfo, leader: ShardProposer, refused: Callable[[Refused], None]) -> None:
+        self._info = info
         self._leader = leader
         self._refused = WeakMethod(refused)  # A reference cycle would keep a deleted model in memory.
-        self._due: list[BlockSum] = []
+        self._due: list[CompleteRun] = []
 
     def __bool__(self) -> bool:
         return bool(self._due)
 
-    def add(self, block_sum: BlockSum) -> None:
-        """Queue a released sum. Sums that are added while the leader handles one event share a command."""
-        self._due.append(block_sum)
+    def add(self, run: CompleteRun) -> None:
+        """Queue released sums. Runs that are added while the leader handles one event share a command."""
+        self._due.append(run)
         self.propose_again()
 
     def propose_again(self) -> None:
@@ -60,31 +60,38 @@ class ReleasedSums:
         A sum that is not in the log yet must wait. Otherwise `ApplyStaged` could apply an earlier staged sum of the
         same block.
         """
-        alive = [one for one in self._due if one.alive]
+        alive = [one for one in self._due if one.open_blocks]
         self._due = [one for one in alive if not one.logged]
-        for sums in self._batches([one for one in alive if one.logged]):
-            first, create = sums[0], self._create
+        for runs in self._batches([one for one in alive if one.logged]):
+            first, create = runs[0], self._info.create
             command = ApplyStaged(
                 model=create.model,
                 generation=create.generation,
                 view=first.view,
                 step=first.step,
                 norm=first.norm,
-                blocks=tuple(one.block for one in sums),
+                blocks=tuple(self._info.numbers[index] for one in runs for index in one.indexes),
             )
             payload = encode(command)
-            self._leader.propose(payload, crc32c(payload), partial(self._proposed, sums))
+            self._leader.propose(payload, crc32c(payload), partial(self._proposed, runs))
 
-    def _batches(self, sums: list[BlockSum]) -> Iterator[list[BlockSum]]:
-        size = max(1, COMMAND_BYTES_MAX // self._create.spec.block_bytes)
-        for _, alike in groupby(sums, lambda one: (one.view, one.step, one.norm)):
-            same = list(alike)
-            yield from (same[start : start + size] for start in range(0, len(same), size))
+    def _batches(self, runs: list[CompleteRun]) -> list[list[CompleteRun]]:
+        """Divide the runs into those that share a command."""
+        blocks_max = COMMAND_BYTES_MAX // self._info.create.spec.block_bytes
+        batches: list[list[CompleteRun]] = []
+        shared, blocks = None, 0
+        for run in runs:
+            if shared != (run.view, run.step, run.norm) or blocks + len(run.indexes) > blocks_max:
+                shared, blocks = (run.view, run.step, run.norm), 0
+                batches.append([])
+            batches[-1].append(run)
+            blocks += len(run.indexes)
+        return batches
 
-    def _proposed(self, sums: list[BlockSum], outcome: Outcome) -> None:
-        if isinstance(outcome, Refused) and any(one.alive for one in sums):
+    def _proposed(self, runs: list[CompleteRun], outcome: Outcome) -> None:
+        if isinstance(outcome, Refused) and any(one.open_blocks for one in runs):
             if outcome.busy:
-                self._due += sums
+                self._due += runs
             elif refused := self._refused():
                 refused(outcome)
         self._leader.effects.flush()

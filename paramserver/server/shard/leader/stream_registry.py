@@ -1,4 +1,4 @@
-"""Opens and ends the streams of a group's leader, and routes each frame to the model's aggregator.
+"""Opens and ends the streams of a group's leader, and routes each run to its model's `ModelPushes`.
 
 A stream's first frame (`Hello`) names its model, view, rank and lease, so these are checked once per stream.
 """
@@ -8,20 +8,20 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from paramserver.common.errors import Reason, Refusal, invalid
-from paramserver.server.shard.leader.aggregation import GradientAggregator, outlives_views
+from paramserver.server.shard.leader.admission import ModelPushes, outlives_views
 from paramserver.server.shard.leader.initialization import Initialization, already_open, stream_open
 from paramserver.server.shard.leader.proposer import AggregatorHost
 from paramserver.server.shard.leader.responses import view_changed
-from paramserver.server.shard.leader.streams import InitialStream, RankStream, SendHeader, Sink, Stream, StreamState
+from paramserver.server.shard.leader.streams import InitialStream, RankStream, Sink, Stream, StreamState
 from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.reads.blocks import not_open, stale_epoch, unknown_model
-from paramserver.wire.frames import Hello, PushFrame
+from paramserver.wire.frames import Hello
 
 
 class StreamRegistry:
     """Owns the parked streams and the streams of initial values. An open push stream belongs to its aggregator."""
 
-    def __init__(self, leader: AggregatorHost, aggregators: Mapping[int, GradientAggregator]) -> None:
+    def __init__(self, leader: AggregatorHost, aggregators: Mapping[int, ModelPushes]) -> None:
         self._leader = leader
         self._aggregators = aggregators
         self._parked: dict[RankStream, None] = {}
@@ -73,18 +73,13 @@ class StreamRegistry:
 
     def offered(self, stream: Stream) -> None:
         if stream.state is StreamState.ENDED:
-            self._drop_pending_frame(stream)
+            self._drop_pending(stream)
         elif stream.state is StreamState.OPEN:
             if isinstance(stream, InitialStream):
-                self.initial[stream].process_pending_frame()
+                self.initial[stream].process_pending()
             elif isinstance(stream, RankStream):
-                self._aggregators[stream.hello.model].process_pending_frame(stream)
+                self._aggregators[stream.hello.model].process_pending(stream)
         self._leader.effects.flush()
-
-    def offered_at_once(self, stream: RankStream, frame: PushFrame, send: SendHeader) -> bool:
-        admitted = self._aggregators[stream.hello.model].admit_plain(stream, frame, send)
-        self._leader.effects.flush()
-        return admitted
 
     def closed(self, stream: Stream) -> None:
         if stream.state is not StreamState.ENDED:
@@ -152,9 +147,9 @@ class StreamRegistry:
             self._parked.pop(stream, None)
             if stream.hello.model in self._aggregators:
                 self._aggregators[stream.hello.model].leave(stream)
-        self._drop_pending_frame(stream)
+        self._drop_pending(stream)
 
-    def _drop_pending_frame(self, stream: Stream) -> None:
+    def _drop_pending(self, stream: Stream) -> None:
         if stream.pending is not None:
             _, admitted = stream.pending
             stream.pending = None

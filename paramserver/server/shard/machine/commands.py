@@ -39,6 +39,7 @@ from __future__ import annotations
 
 import math
 import struct
+from collections.abc import Sequence
 from dataclasses import field, replace
 from typing import Annotated, Any, TypeAlias
 
@@ -462,12 +463,14 @@ def encode_initial(command: InitialBlock, buffer: Buffer | None = None) -> memor
     return _sealed(buffer)
 
 
-def entry_crc(payload: memoryview, values_crc: int, values_bytes: int) -> int:
-    """Return the CRC32C of an encoded command, given the CRC32C and the size of its values."""
-    if values_bytes < _JOINED_FROM_BYTES:
+def entry_crc(payload: memoryview, blocks: Sequence[tuple[int, int]]) -> int:
+    """Return the CRC32C of an encoded command, given the CRC32C and the size of each block's values."""
+    if blocks[0][1] < _JOINED_FROM_BYTES:
         return crc32c(payload)
-    without_trailer = joined_crc32c(crc32c(payload[:HEADER_BYTES]), values_crc, values_bytes)
-    return crc32c(payload[HEADER_BYTES + values_bytes :], without_trailer)
+    crc, end = crc32c(payload[:HEADER_BYTES]), HEADER_BYTES
+    for block_crc, size in blocks:
+        crc, end = joined_crc32c(crc, block_crc, size), end + size
+    return crc32c(payload[end:], crc)
 
 
 def _sealed(buffer: Buffer) -> memoryview:

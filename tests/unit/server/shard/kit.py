@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import Any
 
 import numpy as np
@@ -31,6 +32,8 @@ from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushFrame, PushKind
 from paramserver.wire.protos import RankView
+from paramserver.wire.runs import Reply, Run
+from tests.push_frames import as_frames, as_run
 
 GROUP, MODEL, EPOCH = 1, 7, 3
 CLUSTER = bytes(16)
@@ -172,8 +175,15 @@ class Node:
     """One replica's state machine and leader logic. It applies entries only when the test calls `apply`."""
 
     def __init__(
-        self, log: Log, replica: int = 1, *, options: LeaderOptions | None = None, voters: tuple[int, ...] = ()
+        self,
+        log: Log,
+        replica: int = 1,
+        *,
+        options: LeaderOptions | None = None,
+        voters: tuple[int, ...] = (),
+        loop_bytes: int = 1,
     ) -> None:
+        """By default, all gradients are summed on `thread`, which a test can hold."""
         self.log = log
         self.thread = HeldThread()
         self.alarms: list[str] = []
@@ -188,7 +198,7 @@ class Node:
             replica=replica,
             handle=lambda: handle,
             threads=self.thread,
-            options=options,
+            options=replace(options or LeaderOptions(), loop_bytes_max=loop_bytes),
             address_of=lambda other: f"node{other}:7000",
             on_alarm=self.alarms.append,
         )
@@ -255,16 +265,21 @@ class Node:
 class Replies:
     """A sink that records a stream's replies and its final error."""
 
-    def __init__(self) -> None:
+    def __init__(self, numbers: Sequence[int] = ()) -> None:
+        """`numbers` has the blocks of the shard. Only a reply for several blocks needs it."""
+        self._numbers = numbers
+        self.replies: list[Reply] = []
         self.frames: list[BlockFrame] = []
+        """The same replies, with one frame per block."""
         self.refusal: Refusal | None = None
         self.opened = False
 
-    def reply(self, frame: BlockFrame) -> None:
-        if frame.status is BlockStatus.STREAM_OPEN:
+    def reply(self, reply: Reply) -> None:
+        if reply.status is BlockStatus.STREAM_OPEN:
             self.opened = True
         else:
-            self.frames.append(frame)
+            self.replies.append(reply)
+            self.frames += as_frames(reply, self._numbers)
 
     def end(self, refusal: Refusal) -> None:
         assert self.refusal is None
@@ -295,8 +310,9 @@ class Rank:
 
     def __init__(self, node: Node, spec: ModelSpec, rank: int = 0, **more: Any) -> None:
         self.node, self.spec, self.rank = node, spec, rank
-        self.replies = Replies()
-        self.queue: deque[PushFrame] = deque()
+        shard = node.machine.shards.get(more.get("model", MODEL))
+        self.replies = Replies([shard.info.block_at(index) for index in range(shard.info.size)] if shard else ())
+        self.queue: deque[Run] = deque()
         self.waiting = False
         self.stream: RankStream = node.leader.open_stream(hello(rank, **more), self.replies)
 
@@ -315,8 +331,13 @@ class Rank:
         fields["crc"] = crc32c(payload)
         return PushFrame(**(fields | more))
 
-    def send(self, frame: PushFrame) -> None:
-        self.queue.append(frame)
+    def push_run(self, step: int, *blocks: int, **more: Any) -> None:
+        """Send these blocks as one run."""
+        self.send(*(self.frame(step, block, **more) for block in blocks))
+
+    def send(self, *frames: PushFrame) -> None:
+        """Send the frames as one run."""
+        self.queue.append(as_run(*frames))
         self._next()
 
     def _next(self) -> None:
@@ -339,13 +360,14 @@ def started(
     blocks: int = 3,
     options: LeaderOptions | None = None,
     voters: tuple[int, ...] = (),
+    loop_bytes: int = 1,
     **spec: Any,
 ) -> tuple[Node, ModelSpec]:
     """A leading node with an open model in view 1."""
     built_spec = model_spec(ranks=ranks, blocks=blocks, **spec)
     log = Log()
     log.add(*opening_commands(built_spec))
-    node = Node(log, options=options, voters=voters)
+    node = Node(log, options=options, voters=voters, loop_bytes=loop_bytes)
     node.lead()
     return node, built_spec
 

@@ -22,7 +22,6 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.numerics.norms import NO_NORM, is_norm
 from paramserver.server.shard.machine.commands import FORMAT, HEADER_BYTES, GroupedFields, UpdateBlock
 from paramserver.server.shard.machine.errors import MalformedCommand
-from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.masks import WORD_BITS, to_word
 from paramserver.wire.frames import PushKind
 from paramserver.wire.table_frames import Bytes
@@ -73,13 +72,6 @@ def header(command: UpdateRows) -> bytes:
 
 def encode_rows(command: UpdateRows) -> bytes:
     return b"".join((header(command), command.rows, command.plan))
-
-
-def encode_plain_rows(info: ShardInfo, rank: int, block: int, step: int, rows: Bytes, crc: int) -> bytes:
-    """Like `encode_rows`, for one rank's asynchronous push in one piece, to a model without parameter groups."""
-    contributors, word = to_word(1 << rank)
-    target = info.create.model, info.create.generation, block, step, info.view.number
-    return _HEADER.pack(ROWS, FORMAT, False, 0, *target, contributors, 1, 1, crc, 0, NO_NORM, word) + rows
 
 
 def decode_rows(payload: Bytes) -> UpdateRows:

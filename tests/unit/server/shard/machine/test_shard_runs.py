@@ -197,7 +197,7 @@ def test_the_memory_of_a_snapshot_is_predicted_for_all_blocks_of_a_run():
 def test_the_crc_of_an_entry_follows_from_the_crc_of_its_values(elements):
     values = np.arange(elements, dtype=np.float32)
     payload = encode(replace(run_of([0]), elements=elements, values=values, grouped=GroupedFields(b"plan", 5)))
-    assert entry_crc(payload, crc32c(payload[HEADER_BYTES:-5]), values.nbytes) == crc32c(payload)
+    assert entry_crc(payload, [(crc32c(payload[HEADER_BYTES:-5]), values.nbytes)]) == crc32c(payload)
 
 
 def test_a_rescue_can_stop_within_a_run():
