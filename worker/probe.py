@@ -26,8 +26,8 @@ adapted: set[str] = set()
 
 
 def mark(fact: str) -> None:
-    if plan := rehearsal.current():
-        Path(plan.directory, fact).touch()
+    if agenda := rehearsal.current():
+        Path(agenda.directory, fact).touch()
 
 
 def connected(cluster: bytes, addresses: Iterable[str]) -> None:
@@ -39,10 +39,10 @@ def connected(cluster: bytes, addresses: Iterable[str]) -> None:
 
 def own_session_file(path: str | os.PathLike[str]) -> str | os.PathLike[str]:
     """In a rehearsal, replace the script's session file. The real job needs that file for its own cluster."""
-    plan = rehearsal.current()
-    if plan is None or Path(path).is_relative_to(plan.directory):
+    agenda = rehearsal.current()
+    if agenda is None or Path(path).is_relative_to(agenda.directory):
         return path
-    return Path(plan.directory, f"{digest([os.fsencode(path)]).hex()}.session")
+    return Path(agenda.directory, f"{digest([os.fsencode(path)]).hex()}.session")
 
 
 def cannot_rehearse() -> FailedPrecondition:
@@ -51,15 +51,15 @@ def cannot_rehearse() -> FailedPrecondition:
 
 
 class StepProbe:
-    def __init__(self, plan: rehearsal.Plan, model: str) -> None:
-        self.plan = plan
-        self._model, self._directory, self._rank = model, Path(plan.directory), int(os.environ.get("RANK", "0"))
+    def __init__(self, agenda: rehearsal.Agenda, model: str) -> None:
+        self.agenda = agenda
+        self._model, self._directory, self._rank = model, Path(agenda.directory), int(os.environ.get("RANK", "0"))
         self._file = self._directory / f"{self._rank}-{digest([model.encode()]).hex()}.steps"
         self._written = 0
 
     @classmethod
     def if_rehearsing(cls, model: str) -> Self | None:
-        return cls(plan, model) if (plan := rehearsal.current()) else None
+        return cls(agenda, model) if (agenda := rehearsal.current()) else None
 
     def digests_of(self, layout: Layout, weights: Values) -> dict[str, str]:
         """Hash the weights as they were received, because the script's own arrays may be on a GPU.
@@ -68,15 +68,15 @@ class StepProbe:
         """
         flat = floats(weights)
         parts = {one.name: flat[layout.tensor_slice(at)].data for at, one in enumerate(layout.spec.tensors)}
-        if self.plan.steps is None:
+        if self.agenda.steps is None:
             return {"values": digest(parts.values()).hex()}
         return {name: digest([part]).hex() for name, part in parts.items()}
 
     def write(
         self, step: int, stored_step: int, epoch: int, digests: dict[str, dict[str, str]], ranks: int | None = None
     ) -> None:
-        """Record the state after `step` steps. Exit when the model's `ranks` have recorded the plan's last step."""
-        pauses = own_time.take_pauses() if self.plan.steps is None else []
+        """Record the state after `step` steps. Exit when the model's `ranks` have recorded the agenda's last step."""
+        pauses = own_time.take_pauses() if self.agenda.steps is None else []
         found = rehearsal.Observation(
             step, self._rank, self._model, epoch, digests, time.monotonic(), os.getpgrp(), stored_step, pauses
         )
@@ -84,7 +84,7 @@ class StepProbe:
         with self._file.open("a+") as file:
             file.write(json.dumps(found) + "\n")
             file.seek(0)
-            if self.plan.steps is None or step - json.loads(file.readline())[0] + 1 < self.plan.steps:
+            if self.agenda.steps is None or step - json.loads(file.readline())[0] + 1 < self.agenda.steps:
                 return
         (self._directory / f"{self._rank}.done").touch()
         workers = int(os.environ.get("WORLD_SIZE", "1"))
@@ -94,19 +94,19 @@ class StepProbe:
 
     def delay(self, step: int) -> None:
         """Wait after `step` steps if the script would otherwise end before the faults. Call this on its own thread."""
-        stretch = self.plan.stretch
+        stretch = self.agenda.stretch
         if stretch and (left := stretch.last_steps.get(self._model, 0) - step) > 0:
             if not (self._directory / rehearsal.FULL_SPEED).exists():
                 time.sleep(min(_DELAY_S_MAX, stretch.seconds / left))
 
     def needs_stored(self, step: int) -> bool:
         """Return whether a `Run` must store the step just recorded, because a restart from step 0 reveals nothing."""
-        return self._written == 3 if self.plan.steps is None else any(one[0] == step for one in self.plan.kills)
+        return self._written == 3 if self.agenda.steps is None else any(one[0] == step for one in self.agenda.kills)
 
     def reach(self, step: int, *, before_update: bool = False) -> None:
-        """Kill this process once if the plan names this point, or an earlier point of the step."""
-        for planned, rank, before in self.plan.kills:
-            if (planned, rank) == (step, self._rank) and before >= before_update:
+        """Kill this process once if the agenda names this point, or an earlier point of the step."""
+        for due, rank, before in self.agenda.kills:
+            if (due, rank) == (step, self._rank) and before >= before_update:
                 with contextlib.suppress(FileExistsError):
                     (self._directory / f"{step}.killed").touch(exist_ok=False)
                     os.kill(os.getpid(), signal.SIGKILL)

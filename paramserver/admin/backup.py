@@ -79,7 +79,7 @@ from paramserver.worker.publish.runs.kept import Kept, read_published
 from paramserver.worker.publish.runs.manifest import is_run
 from paramserver.worker.publish.runs.opening import on_servers, write_bytes
 from paramserver.worker.publish.runs.reader import read_bytes
-from paramserver.worker.publish.runs.store import Link
+from paramserver.worker.publish.runs.store import BlockingCalls
 from paramserver.worker.publish.subscriber import Subscriber
 from paramserver.worker.tables.edits import RowEditor
 from paramserver.worker.transport.retry import Backoff, BackoffOptions
@@ -604,7 +604,7 @@ def _restored(client: Client, admin: Admin, folder: Path, manifest: Manifest) ->
             # The digest of a run in files covers its location, so compare its step.
             found = {(name, one.version if is_run([one]) else one.digest.hex()) for one in model.published}
             # A restore leaves a run in files at the step that its storage has.
-            adopted = name in runs and on_servers(Link(client, client.timeout), name).history
+            adopted = name in runs and on_servers(BlockingCalls(client, client.timeout), name).history
             others += [name] if found - versions and not adopted else []
         elif owner_of(model) is not None:
             # This is an auxiliary model that stores the shared state of another model, its owner. Loading the owner
@@ -637,7 +637,9 @@ def _restore_run(
     client: Client, admin: Admin, folder: Path, one: StoredVersion, timeout_s: float, report: BackupProgress
 ) -> None:
     data = read_version(folder, one)
-    step = _patiently(admin, one.name, lambda: write_bytes(Link(client, timeout_s), one.name, data, None), report)
+    step = _patiently(
+        admin, one.name, lambda: write_bytes(BlockingCalls(client, timeout_s), one.name, data, None), report
+    )
     newer = "" if step == one.version else f", which its storage already had; the backup has step {one.version}"
     report.line(f"{one.name}: step {step} of a run{newer}")
 

@@ -1,6 +1,6 @@
 """Defines what `paramserver rehearse` or `chaos run` and the processes of a user's script tell each other.
 
-Both commands are called a *rehearsal* here. The processes report through files in the plan's directory.
+Both commands are called a *rehearsal* here. The processes report through files in the agenda's directory.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 VARIABLE = "PARAMSERVER_REHEARSAL"
-"""The environment variable that holds the `Plan` as JSON."""
+"""The environment variable that holds the `Agenda` as JSON."""
 OPTION = "paramserver_rehearsal"
-"""The rehearsal's own launcher has this `-X` option of Python, which also holds the `Plan`."""
+"""The rehearsal's own launcher has this `-X` option of Python, which also holds the `Agenda`."""
 
 TENSOR, TRACKED, HYPERPARAMETERS = "tensor", "tracked object", "hyperparameters of"
 UNTRACKED, RANDOM, VALUE = "untracked object", "random state of", "variable"
@@ -44,7 +44,7 @@ class Stretch(NamedTuple):
     """Each step is delayed by this time, divided by the number of steps that remain."""
 
 
-class Plan(NamedTuple):
+class Agenda(NamedTuple):
     directory: str
     """Each worker appends one `Observation` per step to a JSON-lines file in this directory."""
     steps: int | None
@@ -82,17 +82,17 @@ class Exit(NamedTuple):
     how: str
 
 
-def current() -> Plan | None:
-    """Return the plan of the rehearsal that this process belongs to, or None."""
-    if not (text := os.environ.get(VARIABLE) or _plan_of_launcher()):
+def current() -> Agenda | None:
+    """Return the agenda of the rehearsal that this process belongs to, or None."""
+    if not (text := os.environ.get(VARIABLE) or _agenda_of_launcher()):
         return None
-    plan = Plan(*json.loads(text))
-    return plan._replace(stretch=Stretch(*plan.stretch) if plan.stretch else None)
+    agenda = Agenda(*json.loads(text))
+    return agenda._replace(stretch=Stretch(*agenda.stretch) if agenda.stretch else None)
 
 
 @cache
-def _plan_of_launcher() -> str:
-    """Find the plan in an ancestor's command line, because a script may have cleared its environment."""
+def _agenda_of_launcher() -> str:
+    """Find the agenda in an ancestor's command line, because a script may have cleared its environment."""
     prefix, pid = f"-X{OPTION}=".encode(), os.getppid()
     with contextlib.suppress(OSError, ValueError, IndexError):
         while pid > 1:
@@ -105,8 +105,8 @@ def _plan_of_launcher() -> str:
 
 def append(file: str, record: object) -> None:
     """In a rehearsal, append a line of JSON to one of its files."""
-    if plan := current():
-        with Path(plan.directory, file).open("a") as lines:
+    if agenda := current():
+        with Path(agenda.directory, file).open("a") as lines:
             lines.write(json.dumps(record) + "\n")
 
 
@@ -118,7 +118,7 @@ def rejected(cause: str, hint: str) -> tuple[str, str]:
 
 def other_cluster(cluster: bytes, addresses: Iterable[str]) -> tuple[str, str] | None:
     """Return the cause and the hint of an error if a rehearsal forbids this cluster (F4 own-cluster-only)."""
-    if (plan := current()) is None or cluster.hex() == plan.cluster:
+    if (agenda := current()) is None or cluster.hex() == agenda.cluster:
         return None
     return rejected(
         f"the script connects to its own servers at {','.join(addresses)}, which a fault test must not change",

@@ -36,8 +36,8 @@ class Layout:
 
     __slots__ = (
         "_cohorts",
+        "_index",
         "_offsets",
-        "_plan",
         "_spans",
         "block_elements_full",
         "blocks",
@@ -49,7 +49,7 @@ class Layout:
 
     def __init__(self, spec: ModelSpec) -> None:
         self.spec = spec
-        self._plan: _TensorIndex | None = None
+        self._index: _TensorIndex | None = None
         self._spans: dict[int, tuple[tuple[int, ...], tuple[int, ...]]] = {}
         self._cohorts = spec.cohorts if spec.tensors else {}
         self._offsets: list[int] = []
@@ -154,7 +154,7 @@ class Layout:
         Raises `Refusal` before writing anything if a tensor is missing, is unknown, has the wrong shape or is not a
         float array. The error names every such tensor. Its reason is SPEC_MISMATCH and its code is INVALID_ARGUMENT.
         """
-        arrays = self._planned().arrays(tensors)
+        arrays = self._tensor_index().arrays(tensors)
         if arrays is None:
             self._check(tensors)
             arrays = [np.asarray(tensors[tensor.name]) for tensor in self.spec.tensors]
@@ -169,13 +169,13 @@ class Layout:
         """Return each tensor by name as a view of the flat array, without copying."""
         if flat.shape != (self.elements,):
             raise ValueError(f"flat: expected ({self.elements},), received {flat.shape}")
-        return self._planned().views(flat)
+        return self._tensor_index().views(flat)
 
-    def _planned(self) -> _TensorIndex:
+    def _tensor_index(self) -> _TensorIndex:
         """Return the tensor index. It is built on first use, because servers never flatten or unflatten tensors."""
-        if self._plan is None:
-            self._plan = _TensorIndex(self)
-        return self._plan
+        if self._index is None:
+            self._index = _TensorIndex(self)
+        return self._index
 
     def _check(self, tensors: Mapping[str, Any]) -> None:
         problems: list[Problem] = []

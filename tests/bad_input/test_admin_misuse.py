@@ -78,12 +78,12 @@ def with_a_spare() -> FakeCluster:
 
 
 async def plan_of(admin: Administration, node: int, cluster: FakeCluster) -> Any:
-    return await admin.plan(AddNode(node, cluster.addresses[node]))
+    return await admin.decide(AddNode(node, cluster.addresses[node]))
 
 
 def one_is_being_drained() -> FakeCluster:
     cluster = with_a_spare()
-    plan = asyncio.run(administration(cluster).plan(DrainNode(1)))
+    plan = asyncio.run(administration(cluster).decide(DrainNode(1)))
     assert plan.reshape is not None
     assert cluster.reshape(plan.reshape).ok
     return cluster
@@ -141,7 +141,7 @@ def test_unsafe_request_is_rejected_with_quorum_explanation(
     cluster = make()
     before = cluster.placement
     with pytest.raises(Refusal) as caught:
-        asyncio.run(administration(cluster).plan(admin_request))
+        asyncio.run(administration(cluster).decide(admin_request))
     assert caught.value.code == PRECONDITION
     for phrase in phrases:
         assert phrase in caught.value.message, caught.value.message
@@ -162,7 +162,7 @@ def test_unsafe_request_is_rejected_with_quorum_explanation(
 )
 def test_unknown_node_group_or_move_is_not_found(admin_request: AdminRequest, pattern: str) -> None:
     with pytest.raises(Refusal, match=pattern) as caught:
-        asyncio.run(administration(healthy()).plan(admin_request))
+        asyncio.run(administration(healthy()).decide(admin_request))
     assert caught.value.code == "NOT_FOUND"
 
 
@@ -171,7 +171,7 @@ def test_request_for_current_state_is_a_no_op() -> None:
     cluster = healthy()
     admin = administration(cluster)
     for admin_request in (TransferTo(1, 1), AddNode(1, "h:1"), ReplaceNode(3, 3, "h:3"), DrainNode(2, undo=True)):
-        plan = asyncio.run(admin.plan(admin_request))
+        plan = asyncio.run(admin.decide(admin_request))
         assert plan.reshape is None
         assert plan.transfers == ()
         assert plan.steps[0].startswith("nothing: ")

@@ -16,4 +16,4 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     def leaders_only(placement, survey, numbers, **_):
         return planning.drain_leaders(placement, survey, numbers[0])
 
-    monkeypatch.setattr(draining, "plan", leaders_only)
+    monkeypatch.setattr(draining, "decide", leaders_only)

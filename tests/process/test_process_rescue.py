@@ -20,7 +20,7 @@ from paramserver.consensus.storage.wal.recovery import read_log
 from paramserver.lab.cluster import Cluster
 from paramserver.worker.checkpoint import contents, files
 from paramserver.worker.publish.runs.opening import write_bytes
-from paramserver.worker.publish.runs.store import Link
+from paramserver.worker.publish.runs.store import BlockingCalls
 from tests.compat.archives import unpack
 from tests.process.raw_client import caught_up
 from tests.process.small import SMALL
@@ -41,7 +41,7 @@ def fill(cluster, client, root):
     """Create every kind of model, and save each step of "dense" and "table"."""
     client.load(COMPAT / "checkpoint-2-shared.npz", name="shared")
     client.load(COMPAT / "checkpoint-6-async.npz", name="asynchronous")
-    write_bytes(Link(client, 60), "run", np.fromfile(COMPAT / "run-1.bin", np.uint8), None)
+    write_bytes(BlockingCalls(client, 60), "run", np.fromfile(COMPAT / "run-1.bin", np.uint8), None)
     with paramserver.Publisher(client, "policy") as publisher:
         weights = np.arange(200_000)
         for version in (1, 2):

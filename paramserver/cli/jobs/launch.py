@@ -1,6 +1,6 @@
 """Implements `paramserver launch`, which runs N copies of a training script on this machine.
 
-A job on several machines runs one launcher per machine. This module builds a `JobPlan` from the flags and the
+A job on several machines runs one launcher per machine. This module builds a `JobSetup` from the flags and the
 environment, chooses the directory for the workers' session files, and connects the components of the `launcher`
 package. That package handles the processes and signals.
 """
@@ -27,7 +27,7 @@ from paramserver.common import rehearsal
 from paramserver.logs import now
 
 if TYPE_CHECKING:
-    from paramserver.cli.jobs.launcher.agent_link import AgentLink
+    from paramserver.cli.jobs.launcher.agent_supervisor import AgentSupervisor
     from paramserver.cli.jobs.launcher.coordinator import Coordinator
     from paramserver.cli.jobs.launcher.host_server import HostServer
     from paramserver.cli.jobs.launcher.job import ChildService
@@ -126,12 +126,12 @@ def run(values: flags.Values, problems: list[str]) -> int:
     from dataclasses import replace
 
     from paramserver.cli.jobs.launcher import gpus
-    from paramserver.cli.jobs.launcher.agent_link import AgentLink
+    from paramserver.cli.jobs.launcher.agent_supervisor import AgentSupervisor
     from paramserver.cli.jobs.launcher.children import interruptible
     from paramserver.cli.jobs.launcher.coordinator import Coordinator
     from paramserver.cli.jobs.launcher.job import Job
+    from paramserver.cli.jobs.launcher.job_setup import JobSetup, launch_id
     from paramserver.cli.jobs.launcher.memory import WorkerMemory
-    from paramserver.cli.jobs.launcher.plan import JobPlan, launch_id
     from paramserver.cli.jobs.launcher.together import JobTogether
     from paramserver.processes.ports import ReservedPorts
 
@@ -148,7 +148,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
         if local:
             sessions = sessions or os.path.join(local, "sessions")
         sessions = sessions or stack.enter_context(tempfile.TemporaryDirectory(prefix="paramserver-job-"))
-        plan = JobPlan(
+        setup = JobSetup(
             command=command,
             workers=place.workers,
             servers=servers.endpoints if servers else ",".join(values["servers"]),
@@ -175,18 +175,22 @@ def run(values: flags.Values, problems: list[str]) -> int:
         agent, check = None, servers.check if servers else lambda: None
         launch = launch_id(command, int.from_bytes(os.urandom(5)))
         coordinator = None
-        if plan.run_id is not None and place.node_rank == 0:
-            coordinator = stack.enter_context(closing(Coordinator(plan, place.join_timeout_s)))
-        polled_s = plan.watchdog_s if plan.run_id is None else None  # The servers do not see the steps of a `Run`.
+        if setup.run_id is not None and place.node_rank == 0:
+            coordinator = stack.enter_context(closing(Coordinator(setup, place.join_timeout_s)))
+        polled_s = setup.watchdog_s if setup.run_id is None else None  # The servers do not see the steps of a `Run`.
         if place.nodes > 1 or place.hosts or polled_s:
-            agent = stack.enter_context(AgentLink(replace(plan, launch=launch), place, polled_s, say, coordinator))
+            agent = stack.enter_context(
+                AgentSupervisor(replace(setup, launch=launch), place, polled_s, say, coordinator)
+            )
             launch = agent.join(check) or launch
             services.append(agent)
         try:
-            common = replace(plan, launch=launch), (sys.stdout.buffer, sys.stderr.buffer), say, services
+            common = replace(setup, launch=launch), (sys.stdout.buffer, sys.stderr.buffer), say, services
             locate = partial(_locate, place, coordinator, agent)
             job = (
-                Job(*common) if plan.run_id is None else JobTogether(*common, coordinator, locate, place.join_timeout_s)
+                Job(*common)
+                if setup.run_id is None
+                else JobTogether(*common, coordinator, locate, place.join_timeout_s)
             )
             code = job.run()
             if agent is not None:
@@ -215,7 +219,7 @@ def _reject_within_rehearsal() -> None:
 
 
 def _locate(
-    place: machines.MachineRole, coordinator: Coordinator | None, agent: AgentLink | None
+    place: machines.MachineRole, coordinator: Coordinator | None, agent: AgentSupervisor | None
 ) -> tuple[tuple[str, ...], int, str] | None:
     """Return the addresses of node rank 0 and the port and token of its coordinator, or None if they are not known yet.
 

@@ -99,16 +99,16 @@ def weights(values: flags.Values, client: Client | None, name: str, version: str
     """Read the first module of a version, with its stored frozen parameters. Wait for a step that is still to come."""
     from paramserver.worker.publish.runs import opening
     from paramserver.worker.publish.runs.reader import read_weights
-    from paramserver.worker.publish.runs.store import Link
+    from paramserver.worker.publish.runs.store import BlockingCalls
     from paramserver.worker.publish.subscriber import Subscriber
     from paramserver.worker.publish.weights import Weights
 
-    link = Link(client, values["timeout"])
-    kept = opening.find_run(link, name, _storage(values))
+    calls = BlockingCalls(client, values["timeout"])
+    kept = opening.find_run(calls, name, _storage(values))
     if client and kept.published and (values["version"] or 0) > max(one.step for one in kept.versions):
         Subscriber(client, name).pull(version=values["version"], timeout=values["timeout"])
-    with opening.open_version(link, name, version, _storage(values)) as reader:
-        tensors = link.call(read_weights(reader, frozen=True))
+    with opening.open_version(calls, name, version, _storage(values)) as reader:
+        tensors = calls.call(read_weights(reader, frozen=True))
     return Weights(tensors, reader.manifest.step, kept.published[-1].epoch if kept.published else 1, "")
 
 

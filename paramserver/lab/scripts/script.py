@@ -46,12 +46,20 @@ def launcher_of(
     """Return the launcher, which is not started yet. All files of the run are in the cluster's directory."""
     own = cluster.folder.absolute()
     described = cluster.wait_for(lambda: status.cluster_of(cluster.addresses.values()), "the cluster's ID")
-    plan = json.dumps(rehearsal.Plan(str(own), steps, kills, described.cluster.hex(), stretch))
+    agenda = json.dumps(rehearsal.Agenda(str(own), steps, kills, described.cluster.hex(), stretch))
     (output := own / "output").mkdir()
-    command = [sys.executable, f"-X{rehearsal.OPTION}={plan}", "-m", "paramserver", "launch", "-n", str(script.workers)]
+    command = [
+        sys.executable,
+        f"-X{rehearsal.OPTION}={agenda}",
+        "-m",
+        "paramserver",
+        "launch",
+        "-n",
+        str(script.workers),
+    ]
     command += ["--servers", cluster.endpoints, "--session-dir", str(own), "--log-dir", str(own), "--grace", "0"]
     command += [*script.flags, *flags, "--", *(word.replace(RUN_DIRECTORY, str(output)) for word in script.command)]
-    environment = {rehearsal.VARIABLE: plan, "PARAMSERVER_STORAGE": str(own / "runs"), "PARAMSERVER_ACCESS_TOKEN": ""}
+    environment = {rehearsal.VARIABLE: agenda, "PARAMSERVER_STORAGE": str(own / "runs"), "PARAMSERVER_ACCESS_TOKEN": ""}
     return Child("launcher", command, own / "launcher.log", environment=environment)
 
 

@@ -61,7 +61,7 @@ from paramserver.server.catalogue.placement.facts import Absences
 from paramserver.server.catalogue.placement.healer import Healer
 from paramserver.server.catalogue.placement.moved import Told, find, recording
 from paramserver.server.catalogue.placement.observations import NodeClient, Survey
-from paramserver.server.catalogue.placement.planning import PlacementPlan
+from paramserver.server.catalogue.placement.planning import Actions
 from paramserver.server.catalogue.placement.records import Reshape
 from paramserver.server.catalogue.placement.registrar import Registrar, Witness
 from paramserver.server.catalogue.placement.replica_moves import TARGET_PATIENCE_S, Mover
@@ -111,7 +111,7 @@ class RankClaim:
 class Reshaped:
     """The outcome of an `AdminRequest`. `moves` lists the replica moves that now run in the background."""
 
-    plan: PlacementPlan
+    actions: Actions
     moves: tuple[int, ...] = ()
 
 
@@ -434,17 +434,17 @@ class CatalogueLeader:
             before = self.authenticate(caller).answered(caller.sequence)
             hands_over = isinstance(request, TransferTo) or (isinstance(request, DrainNode) and request.leaders_only)
             if before is not None and before.ok and not hands_over:
-                # The request is a retry, and its first attempt is already committed. Do not plan again, because the new
-                # plan would conflict with the moves that the first attempt started.
-                return Reshaped(PlacementPlan(steps=("recorded before",)), (before.value,) if before.value else ())
+                # The request is a retry, and its first attempt is already committed. Do not decide again, because the
+                # new actions would conflict with the moves that the first attempt started.
+                return Reshaped(Actions(steps=("recorded before",)), (before.value,) if before.value else ())
 
         async def commit(reshape: Reshape) -> CommandResult:
             return await self.commit_for(caller, reshape)
 
         if dry_run:
-            return Reshaped(await administration.plan(request, dry_run=True))
-        plan, moves = await administration.execute(request, commit)
-        return Reshaped(plan, tuple(moves))
+            return Reshaped(await administration.decide(request, dry_run=True))
+        actions, moves = await administration.execute(request, commit)
+        return Reshaped(actions, tuple(moves))
 
     def drain_obstacle(self, node: NodeId) -> str:
         """Return why a replica of this draining node has no target, or an empty string."""

@@ -101,9 +101,13 @@ class ReshapeService:
                 raise invalid("secret", f"{SECRET_BYTES[0]} to {SECRET_BYTES[1]} bytes", f"{len(request.secret)} bytes")
             caller = SessionProof(request.session, request.sequence, hashlib.sha256(request.secret).digest())
         shaped = await self._leader.reshape(caller, admin_request_of(request), dry_run=request.dry_run)
-        progress = shaped.plan.progress or RebalanceProgress()
+        progress = shaped.actions.progress or RebalanceProgress()
         return build(
-            pb.ReshapeResponse, progress, steps=shaped.plan.steps, arithmetic=shaped.plan.arithmetic, moves=shaped.moves
+            pb.ReshapeResponse,
+            progress,
+            steps=shaped.actions.steps,
+            arithmetic=shaped.actions.arithmetic,
+            moves=shaped.moves,
         )
 
 

@@ -32,7 +32,7 @@ from paramserver.torch import Run
 from paramserver.worker.adapters.pytorch.run.job import pacing
 from paramserver.worker.publish.runs.manifest import manifest_size
 from paramserver.worker.publish.runs.opening import write_bytes
-from paramserver.worker.publish.runs.store import Link
+from paramserver.worker.publish.runs.store import BlockingCalls
 from paramserver.worker.publish.runs.writer import RunWriter
 from tests.adapters.torch.runs import Crash, Training, digest, train
 from tests.sampling import pairs
@@ -448,7 +448,7 @@ def test_a_version_in_format_1_is_restored(servers, name):
     data, values = np.fromfile(Path(__file__).parents[2] / "compat" / "run-1.bin", np.uint8), {}
     expected = checksum.digest([data.data[-manifest_size(data.data) :]])
     with paramserver.connect(servers) as client:
-        write_bytes(Link(client, 60), name, data, expected)
+        write_bytes(BlockingCalls(client, 60), name, data, expected)
     with Run(name, servers=servers, values=values) as run:
         assert (run.step, values["weights"].tolist(), values["best"]) == (3, [0, 1, 2], 0.25)
 

@@ -30,7 +30,7 @@ def expire(run, target):
     """Delete the upload's staging model, as the servers do when its lease expires."""
     store = run._job.destination.store
     staging, _ = store._uploads[target[0]]
-    store._link.call(staging.give_up())
+    store._calls.call(staging.give_up())
 
 
 @STAGES

@@ -30,7 +30,7 @@ from paramserver.worker.publish.runs import opening
 from paramserver.worker.publish.runs import storage as storage_module
 from paramserver.worker.publish.runs.server_store import ServerStore
 from paramserver.worker.publish.runs.storage import Storage
-from paramserver.worker.publish.runs.store import Link
+from paramserver.worker.publish.runs.store import BlockingCalls
 from tests.adapters.forked.python import python
 from tests.adapters.torch.runs import Crash, Training, digest, train
 from tests.adapters.torch.s3 import KEY, SECRET
@@ -389,7 +389,7 @@ def test_leaders_that_die_at_each_stage_lose_no_version(name, store, monkeypatch
 
 
 def test_a_rank_notices_that_it_sees_another_directory(store, tmp_path):
-    (own := opening.open_store(Link(None, 1), "job", str(store), None)).take_over()
+    (own := opening.open_store(BlockingCalls(None, 1), "job", str(store), None)).take_over()
     assert opening.shares_at(None, own.address).is_visible()
     assert not opening.shares_at(None, (str(tmp_path), *own.address[1:])).is_visible()
 
@@ -422,7 +422,7 @@ def test_a_version_counts_although_the_servers_miss_it(one_server, name, store, 
 
 def test_a_run_on_the_servers_is_not_replaced_by_a_namesake_in_the_storage(one_server, name, store):
     fit(name, one_server, 2)
-    (other := opening.open_store(Link(None, 1), name, str(store), None)).take_over()
+    (other := opening.open_store(BlockingCalls(None, 1), name, str(store), None)).take_over()
     upload(other, 5, 5)
     with pytest.raises(errors.FailedPrecondition, match=r"at step 2 on the servers.*at step 5"):
         fit(name, one_server, 3, storage=store)
@@ -448,7 +448,7 @@ def test_readers_open_a_url_or_a_remote_clusters_path_only_with_consent(
     assert "PARAMSERVER_STORAGE" in command("model", "delete", name, "--yes", code=3)
     fit(f"{name}-local", one_server, 1, storage=tmp_path)
     with paramserver.connect(one_server) as client:
-        remote = replace(opening.on_servers(Link(client, 60), f"{name}-local"), local=False)
+        remote = replace(opening.on_servers(BlockingCalls(client, 60), f"{name}-local"), local=False)
         with pytest.raises(errors.FailedPrecondition, match="keeps its versions in"):
             remote.in_storage(None)
     monkeypatch.setenv("PARAMSERVER_STORAGE", url)
@@ -524,7 +524,7 @@ def test_a_run_survives_kills_of_its_s3_server(one_server, name, s3, monkeypatch
         assert fit(name, one_server, count, storage=url, keep=1) == (count - 1, {count: seen[count]})
     assert (stages, "could not store" in caplog.text, "could not delete" in caplog.text) == ([], True, True)
     assert fit(name, one_server, 7, storage=url, keep=1) == (6, {7: seen[7]})
-    files = opening.find_run(Link(None, 1), name, url).files
+    files = opening.find_run(BlockingCalls(None, 1), name, url).files
     assert sorted(one.partition("-")[0] for one in files.names()) == ["7", "history", "list"]
     assert SECRET not in caplog.text + command("model", "show", name, "--json") + command("status")
     command("model", "delete", name, "--yes", "--storage", url)
@@ -534,10 +534,10 @@ def test_a_run_survives_kills_of_its_s3_server(one_server, name, s3, monkeypatch
 @pytest.mark.parametrize("protocol", ["local", "memory"])
 def test_versions_expire_at_a_url_with_directories_or_brackets(tmp_path, protocol):
     url = f"{protocol}://{tmp_path}/layers=[1,2]"
-    (own := opening.open_store(Link(None, 1), "job", url, 1)).take_over()
+    (own := opening.open_store(BlockingCalls(None, 1), "job", url, 1)).take_over()
     [upload(own, step, step) for step in (1, 2)]
     assert sorted(one.partition("-")[0] for one in own.files.names()) == ["2", "history", "list"]
-    opening.delete_run(Link(None, 1), "job", url, force=False)
+    opening.delete_run(BlockingCalls(None, 1), "job", url, force=False)
     assert own.files.names() == []
 
 

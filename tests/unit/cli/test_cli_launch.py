@@ -18,7 +18,7 @@ import pytest
 
 from paramserver.cli.entry import run
 from paramserver.cli.jobs.launcher import gpus
-from paramserver.cli.jobs.launcher.plan import JobPlan
+from paramserver.cli.jobs.launcher.job_setup import JobSetup
 from paramserver.cli.jobs.launcher.workers import LINE_BYTES_MAX, LineForwarder
 from paramserver.errors import InvalidArgument
 from paramserver.worker.environment import from_environment, rank_from_environment
@@ -90,8 +90,8 @@ def test_worker_gets_paramserver_and_torchrun_variables() -> None:
     """The launcher overrides an inherited RANK. It sets OMP_NUM_THREADS only if that is unset and there are several
     workers.
     """
-    plan = JobPlan(("x",), 4, SERVERS, Path("/s"), 3, 10.0)
-    environment = plan.environment(2, 1, {"HOME": "/h", "RANK": "77"})
+    setup = JobSetup(("x",), 4, SERVERS, Path("/s"), 3, 10.0)
+    environment = setup.environment(2, 1, {"HOME": "/h", "RANK": "77"})
     assert environment == {
         "HOME": "/h",
         "PARAMSERVER_SERVERS": SERVERS,
@@ -108,8 +108,8 @@ def test_worker_gets_paramserver_and_torchrun_variables() -> None:
         "PYTHONUNBUFFERED": "1",
         "OMP_NUM_THREADS": "1",
     }
-    assert plan.environment(0, 0, {"OMP_NUM_THREADS": "8"})["OMP_NUM_THREADS"] == "8"
-    assert "OMP_NUM_THREADS" not in JobPlan(("x",), 1, SERVERS, Path("/s"), 3, 10.0).environment(0, 0, {})
+    assert setup.environment(0, 0, {"OMP_NUM_THREADS": "8"})["OMP_NUM_THREADS"] == "8"
+    assert "OMP_NUM_THREADS" not in JobSetup(("x",), 1, SERVERS, Path("/s"), 3, 10.0).environment(0, 0, {})
 
 
 def test_connect_reads_the_environment_when_no_servers_are_named() -> None:

@@ -13,7 +13,7 @@ from paramserver.admin.certificates import from_secret
 from paramserver.cli.entry import run
 from paramserver.cli.jobs import launch
 from paramserver.cli.jobs.launcher import gpus, machines
-from paramserver.cli.jobs.launcher.plan import JobPlan
+from paramserver.cli.jobs.launcher.job_setup import JobSetup
 
 SERVERS = ("--servers", "127.0.0.1:7001")
 HOSTS = ("--local-servers", "unused", "--hosts", "127.0.0.1\n127.0.0.2:7200 [::1]")
@@ -84,7 +84,7 @@ def test_invalid_multi_machine_flags_report_one_error(read, args, problem):
 
 def test_a_process_group_is_one_rank_of_the_model():
     """Process 5 of 8 on machine 2 of 4 gets RANK 5 for PyTorch and PARAMSERVER_RANK 2 for the model."""
-    environment = JobPlan(("x",), 8, "", Path("/s"), 3, 1, nodes=4, node_rank=2, master_port=29500).environment(
+    environment = JobSetup(("x",), 8, "", Path("/s"), 3, 1, nodes=4, node_rank=2, master_port=29500).environment(
         5, 0, {}
     )
     names = ("RANK", "WORLD_SIZE", "PARAMSERVER_RANK", "PARAMSERVER_RANKS", "MASTER_ADDR", "MASTER_PORT")

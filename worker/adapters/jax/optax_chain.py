@@ -45,29 +45,29 @@ PASS_THE_CHAIN = (
 )
 
 
-class _Link(NamedTuple):
+class _Stage(NamedTuple):
     kind: str
     arguments: dict[str, Any]
 
 
-def _links(update: Any) -> Iterator[_Link]:
+def _stages(update: Any) -> Iterator[_Stage]:
     """Yield the transformations that an update function applies, in order."""
     kind = getattr(update, "__qualname__", type(update).__name__).partition(".")[0]
     if not inspect.isfunction(update) or not update.__module__.startswith("optax."):
-        yield _Link(kind if inspect.ismethod(update) else f"the function {kind}", {})
+        yield _Stage(kind if inspect.ismethod(update) else f"the function {kind}", {})
         return
     found = dict(inspect.getclosurevars(update).nonlocals)
     if kind in ("chain", "named_chain") and (members := _members(found)):
         for member in members:
-            yield from _links(member)
+            yield from _stages(member)
     elif kind == "with_extra_args_support" and "tx" in found:
-        yield from _links(found["tx"].update)
+        yield from _stages(found["tx"].update)
     elif kind == "masked" and found.keys() >= {"inner", "mask"}:
-        inner = list(_links(found["inner"].update))
+        inner = list(_stages(found["inner"].update))
         decays = len(inner) == 1 and inner[0].arguments.keys() == {"weight_decay"}
-        yield _Link(inner[0].kind, inner[0].arguments | {"mask": found["mask"]}) if decays else _Link(kind, {})
+        yield _Stage(inner[0].kind, inner[0].arguments | {"mask": found["mask"]}) if decays else _Stage(kind, {})
     elif kind != "identity":
-        yield _Link(kind, found)
+        yield _Stage(kind, found)
 
 
 def _members(variables: Mapping[str, Any]) -> list[Any]:
@@ -83,12 +83,12 @@ class Recipe:
 
     def __init__(self, transformation: Any) -> None:
         """Parse the transformation. Raises InvalidArgument, which names the member that the servers cannot run."""
-        links = list(_links(transformation.update))
+        stages = list(_stages(transformation.update))
 
         def take(*kinds: str) -> dict[str, Any]:
-            if not links or links[0].kind not in kinds:
+            if not stages or stages[0].kind not in kinds:
                 return {}
-            kind, arguments = links.pop(0)
+            kind, arguments = stages.pop(0)
             if arguments.keys() | {"mask"} != _ARGUMENTS[kind] | {"mask"}:
                 raise InvalidArgument(f"optax.{kind} of this version of optax is not supported", "use optax 0.2.9")
             return arguments
@@ -104,13 +104,13 @@ class Recipe:
             _require("scale_by_adam", given, eps_root=(0.0,), nesterov=(False,), mu_dtype=(None, np.float32))
             self._make = adam
             self._fixed = {"beta1": float(given["b1"]), "beta2": float(given["b2"]), "epsilon": float(given["eps"])}
-            if links and links[0].kind == "add_decayed_weights" and not self._decay:
+            if stages and stages[0].kind == "add_decayed_weights" and not self._decay:
                 self._make, self._decay = adamw, take("add_decayed_weights")
         self._factors: list[Any] = []
         while given := take("scale", "scale_by_schedule"):
             self._factors += given.values()
-        if links:
-            kind = links[0].kind
+        if stages:
+            kind = stages[0].kind
             where = " at this position in the chain" if kind in _ARGUMENTS else ""
             raise InvalidArgument(f"the servers cannot run {kind}{where}", _ALTERNATIVES.get(kind, SUPPORTED))
         self._exempt: list[str] = []
@@ -194,9 +194,9 @@ def check_callers(*, alone: bool, averages: bool, resumed: bool) -> None:
             cause = f"optax.{kind} cannot wrap an optimizer that runs on the servers"
             raise InvalidArgument(cause, _ALTERNATIVES.get(kind, SUPPORTED))
         members, done = _members(variables), variables["new_state"]
-        before = [link.kind for member in members[: len(done)] for link in _links(member)]
-        for link in (link for member in members[len(done) + 1 :] for link in _links(member)):
-            cause = f"{link.kind} comes after this optimizer in the chain, so it would not change the servers' weights"
+        before = [stage.kind for member in members[: len(done)] for stage in _stages(member)]
+        for stage in (stage for member in members[len(done) + 1 :] for stage in _stages(member)):
+            cause = f"{stage.kind} comes after this optimizer in the chain, so it would not change the servers' weights"
             raise InvalidArgument(cause, PASS_THE_CHAIN)
         if not alone and (others := [one for one in before if one not in linear]):
             cause = f"{others[0]} comes before this optimizer in the chain, so it would apply to each rank's gradient"

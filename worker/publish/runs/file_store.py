@@ -44,7 +44,7 @@ from paramserver.worker.publish.runs.manifest import Manifest
 from paramserver.worker.publish.runs.reader import FileReader
 from paramserver.worker.publish.runs.server_store import ServerStore
 from paramserver.worker.publish.runs.storage import FREE_SPACE, MANIFEST, SHARE, VERSION, Storage
-from paramserver.worker.publish.runs.store import Link, Shares, Store
+from paramserver.worker.publish.runs.store import BlockingCalls, Shares, Store
 
 log = logging.getLogger("paramserver")
 
@@ -296,7 +296,7 @@ class FileStore(Store):
 
     def roll_back(self, which: int | str) -> Version:
         version, job = find_other(self.name, self.versions, which), secrets.token_hex(8)
-        Link(None, 0).call(FileReader(self.files, version).verify())
+        BlockingCalls(None, 0).call(FileReader(self.files, version).verify())
 
         def change(old: History) -> History:
             if old.job == job:

@@ -126,8 +126,8 @@ def find_in(location: str, name: str, recorded: History | None = None) -> Histor
 def default_storage() -> str | None:
     if (text := os.environ.get(STORAGE, "")) in ("", SERVERS):
         return None
-    plan = rehearsal.current()  # A script may have set the variable to the storage of its real run.
-    return normalized(f"{plan.directory}/runs" if plan else text)
+    agenda = rehearsal.current()  # A script may have set the variable to the storage of its real run.
+    return normalized(f"{agenda.directory}/runs" if agenda else text)
 
 
 def locate(name: str, storage: str | None, recorded: History | None, *, local: bool) -> History | None:

@@ -28,7 +28,7 @@ from paramserver.worker.publish.runs.manifest import Manifest, unframed
 from paramserver.worker.publish.runs.reader import RunReader, ServerReader
 from paramserver.worker.publish.runs.server_store import ServerShares, ServerStore
 from paramserver.worker.publish.runs.storage import SERVERS, Storage, prefix_of
-from paramserver.worker.publish.runs.store import Link, Shares, Store
+from paramserver.worker.publish.runs.store import BlockingCalls, Shares, Store
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX
 
 log = logging.getLogger("paramserver")
@@ -37,9 +37,9 @@ NEW_DIRECTORY = "00000000-0"
 """How the directory of a new run ends. Release 0.6.0 put the cluster and the model there, and requires this form."""
 
 
-def open_store(link: Link, name: str, storage: str | None, keep: int | None) -> Store:
+def open_store(calls: BlockingCalls, name: str, storage: str | None, keep: int | None) -> Store:
     """Take the servers' lease, and find the run. This writes nothing to the storage. Raises RankTaken."""
-    servers = ServerStore(link, name, keep) if link.client is not None else None
+    servers = ServerStore(calls, name, keep) if calls.client is not None else None
     try:
         return choose_store(name, servers, storage, keep)
     except BaseException:
@@ -74,48 +74,54 @@ def choose_store(name: str, servers: ServerStore | None, storage: str | None, ke
     return store
 
 
-def shares_at(link: Link, address: Any) -> Shares:
-    return ServerShares(link) if address is None else FileShares(*address)
+def shares_at(calls: BlockingCalls, address: Any) -> Shares:
+    return ServerShares(calls) if address is None else FileShares(*address)
 
 
-def on_servers(link: Link, name: str) -> Kept:
+def on_servers(calls: BlockingCalls, name: str) -> Kept:
     """Return what the servers know of a run, which may be nothing."""
     with contextlib.suppress(NotFound, InvalidArgument):
-        return link.call(Kept.on_servers(link.to, name)) if link.client is not None else Kept(name)
+        return calls.call(Kept.on_servers(calls.to, name)) if calls.client is not None else Kept(name)
     return Kept(name)
 
 
-def find_run(link: Link, name: str, storage: str | None) -> Kept:
+def find_run(calls: BlockingCalls, name: str, storage: str | None) -> Kept:
     """Return a run's versions, for reading. Raises NotFound or InvalidArgument if it has none."""
-    if (kept := on_servers(link, name).in_storage(storage)).versions:
+    if (kept := on_servers(calls, name).in_storage(storage)).versions:
         return kept
-    if link.client is None:
+    if calls.client is None:
         raise NotFound(
             f"{storage or default_storage()} has no version of run {name!r}", "check the name and the storage"
         )
-    return link.call(Kept.on_servers(link.to, name)).in_storage(storage)
+    return calls.call(Kept.on_servers(calls.to, name)).in_storage(storage)
 
 
 @contextlib.contextmanager
-def open_version(link: Link, name: str, which: int | str | None, storage: str | None) -> Iterator[RunReader]:
+def open_version(calls: BlockingCalls, name: str, which: int | str | None, storage: str | None) -> Iterator[RunReader]:
     """Open a step, a milestone or the newest version. The servers keep a version of theirs until the block ends."""
-    kept = find_run(link, name, storage)
-    reader = link.call(kept.open(find(name, kept.versions, which)))
+    kept = find_run(calls, name, storage)
+    reader = calls.call(kept.open(find(name, kept.versions, which)))
     with contextlib.ExitStack() as stack:
         if isinstance(reader, ServerReader):
-            stack.callback(link.start(hold(reader.to, reader.model.model), TIMEOUT_S_MAX)._job.end)
+            stack.callback(calls.start(hold(reader.to, reader.model.model), TIMEOUT_S_MAX)._job.end)
         yield reader
 
 
 def write_bytes(
-    link: Link, name: str, data: Bytes, expected: bytes | None, storage: str | None = None, *, new: bool = False
+    calls: BlockingCalls,
+    name: str,
+    data: Bytes,
+    expected: bytes | None,
+    storage: str | None = None,
+    *,
+    new: bool = False,
 ) -> int:
     """Store a complete version, and return the step at which the run then is.
 
     A run in files, or one that has reached that step, stays as it is. With `new`, the run must have no version.
     """
     manifest = Manifest.of(unframed(data.data, expected))
-    with contextlib.closing(open_store(link, name, storage, None)) as store:
+    with contextlib.closing(open_store(calls, name, storage, None)) as store:
         if store.versions and new:
             raise SpecMismatch(f"run {name!r} already exists", "choose another name, or delete that run")
         if not store.versions or (store.versions[-1].step < manifest.step and not isinstance(store, FileStore)):
@@ -123,7 +129,7 @@ def write_bytes(
             store.take_over()
             target, end = store.begin(manifest), len(manifest.digests) * manifest.block_bytes
             try:
-                shares_at(link, store.address).write(target, 0, data[:end], manifest)
+                shares_at(calls, store.address).write(target, 0, data[:end], manifest)
                 store.commit(target, manifest)
             except BaseException:
                 store.abandon(target)
@@ -134,12 +140,12 @@ def write_bytes(
 
 
 @contextlib.contextmanager
-def _changing(link: Link, name: str, storage: str | None, *, beside_job: bool = False) -> Iterator[Store]:
+def _changing(calls: BlockingCalls, name: str, storage: str | None, *, beside_job: bool = False) -> Iterator[Store]:
     """Open an existing run for a command. The servers take part only if they know the run."""
-    kept, servers = find_run(link, name, storage), None
+    kept, servers = find_run(calls, name, storage), None
     if kept.published:
         with contextlib.suppress(*[RankTaken] * (beside_job and kept.history is not None)):
-            servers = ServerStore(link, name, None)
+            servers = ServerStore(calls, name, None)
     try:
         store = FileStore(name, kept.history, None, servers) if kept.history else servers
         assert store is not None
@@ -149,21 +155,21 @@ def _changing(link: Link, name: str, storage: str | None, *, beside_job: bool = 
             servers.close()
 
 
-def roll_back(link: Link, name: str, which: int | str, storage: str | None) -> Version:
-    with _changing(link, name, storage) as store:
+def roll_back(calls: BlockingCalls, name: str, which: int | str, storage: str | None) -> Version:
+    with _changing(calls, name, storage) as store:
         return store.roll_back(which)
 
 
-def remove_version(link: Link, name: str, which: int | str, storage: str | None) -> Version:
-    with _changing(link, name, storage, beside_job=True) as store:
+def remove_version(calls: BlockingCalls, name: str, which: int | str, storage: str | None) -> Version:
+    with _changing(calls, name, storage, beside_job=True) as store:
         return store.remove(which)
 
 
-def delete_run(link: Link, name: str, storage: str | None, *, force: bool) -> None:
+def delete_run(calls: BlockingCalls, name: str, storage: str | None, *, force: bool) -> None:
     """Delete a run on the servers, and then its files. If the latter fails, a call with the storage can repeat it."""
-    known = on_servers(link, name)
+    known = on_servers(calls, name)
     try:
-        history = find_run(link, name, storage).history
+        history = find_run(calls, name, storage).history
     except CheckpointError as error:
         found = directories(place, name) if force and (place := storage or default_storage()) else []
         if len(found) == 1 and (known.history is None or known.history.directory == found[0].directory):
@@ -173,8 +179,8 @@ def delete_run(link: Link, name: str, storage: str | None, *, force: bool) -> No
             log.warning("no files of run %r were deleted: %s", name, error.cause)
         else:
             raise CheckpointError(f"nothing was deleted: {error.cause}", error.hint) from None
-    if link.client is not None and (known.published or _is_placeholder(link.client, name)):
-        link.client.delete(name, force=force, timeout=link.timeout)
+    if calls.client is not None and (known.published or _is_placeholder(calls.client, name)):
+        calls.client.delete(name, force=force, timeout=calls.timeout)
     if history is None:
         return
     files = Storage(history.location, history.directory)

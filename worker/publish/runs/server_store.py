@@ -16,7 +16,7 @@ from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.publish.contents import Bytes
 from paramserver.worker.publish.runs.history import History, Version, find
 from paramserver.worker.publish.runs.manifest import PRIVATE, Manifest
-from paramserver.worker.publish.runs.store import Link, Shares, Store
+from paramserver.worker.publish.runs.store import BlockingCalls, Shares, Store
 from paramserver.worker.publish.runs.writer import RunWriter, send
 from paramserver.worker.publish.staging import Staging
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX
@@ -30,9 +30,9 @@ BRIEF_S = 10.0
 class ServerStore(Store):
     """The constructor takes the run's lease, and raises RankTaken or SpecMismatch."""
 
-    def __init__(self, link: Link, name: str, keep: int | None) -> None:
-        self._link, self._writer, self._stall_s = link, RunWriter(link.to, name), min(STALL_S, link.timeout)
-        link.call(self._writer.start())
+    def __init__(self, calls: BlockingCalls, name: str, keep: int | None) -> None:
+        self._calls, self._writer, self._stall_s = calls, RunWriter(calls.to, name), min(STALL_S, calls.timeout)
+        calls.call(self._writer.start())
         self.name, self.keep, self.kept = name, keep or 1, self._writer.kept
         self.versions, self.lineage = self.kept.versions, self._writer.lineage
         self.head, self._has_stored = self.versions[-1] if self.versions else None, False
@@ -43,15 +43,15 @@ class ServerStore(Store):
         """The lease is enough."""
 
     def stored_step(self) -> int:
-        return self._link.call(self._writer.stored_step(), self._stall_s)
+        return self._calls.call(self._writer.stored_step(), self._stall_s)
 
     def begin(self, manifest: Manifest) -> tuple[int, int]:
         sizes = manifest.step, manifest.size, manifest.block_bytes
         if not self._has_stored and (needed := self.keep + 1 - len(self.versions)) > 1:
-            self._link.call(self._writer.check_room(needed, *sizes), self._stall_s)
+            self._calls.call(self._writer.check_room(needed, *sizes), self._stall_s)
         private = manifest.blobs.get(PRIVATE, ())
-        staging = self._link.call(self._writer.stage(*sizes, (), private), self._stall_s)
-        self._uploads[staging.model] = staging, self._link.start(staging.renew(), TIMEOUT_S_MAX)
+        staging = self._calls.call(self._writer.stage(*sizes, (), private), self._stall_s)
+        self._uploads[staging.model] = staging, self._calls.start(staging.renew(), TIMEOUT_S_MAX)
         return staging.model, staging.epoch
 
     def commit(
@@ -65,14 +65,14 @@ class ServerStore(Store):
     ) -> None:
         staging, named = self._uploads[target[0]][0], digest([manifest.to_bytes()])
         with _upload_may_expire():
-            self._link.call(self._writer.commit(staging, manifest.step, named, self.keep), self._stall_s)
+            self._calls.call(self._writer.commit(staging, manifest.step, named, self.keep), self._stall_s)
         self._has_stored = True
         self._uploads.pop(target[0])[1]._job.end()
 
     def abandon(self, target: Any) -> None:
         with contextlib.suppress(KeyError, ParameterServerError):
             staging, renewal = self._uploads.pop(target[0])
-            self._link.start(staging.give_up(), TIMEOUT_S_MAX).exception()
+            self._calls.start(staging.give_up(), TIMEOUT_S_MAX).exception()
             renewal._job.end()
 
     def give_names(self, path: str, names: Sequence[str], metric: float | None, *, promote: bool = False) -> None:
@@ -82,8 +82,8 @@ class ServerStore(Store):
 
     def roll_back(self, which: int | str) -> Version:
         version = find(self.name, self.versions, which)
-        self._link.call(self._link.call(self.kept.open(version)).verify())
-        self._link.call(self._writer.roll_back(version.step))
+        self._calls.call(self._calls.call(self.kept.open(version)).verify())
+        self._calls.call(self._writer.roll_back(version.step))
         return version
 
     def remove(self, which: int | str) -> Version:
@@ -92,7 +92,7 @@ class ServerStore(Store):
 
     def close(self) -> None:
         with contextlib.suppress(ParameterServerError):  # The lease expires if the servers are unreachable.
-            self._link.call(self._writer.close(), BRIEF_S)
+            self._calls.call(self._writer.close(), BRIEF_S)
 
     # --- for a run in files
 
@@ -105,14 +105,14 @@ class ServerStore(Store):
         self._writer._check_lease()
 
     def report(self, history: History) -> None:
-        self._link.call(self._writer.report(history), min(BRIEF_S, self._stall_s))
+        self._calls.call(self._writer.report(history), min(BRIEF_S, self._stall_s))
 
 
 class ServerShares(Shares):
     senders = 32  # A server admits 64 streams per identity, and a share can need two.
 
-    def __init__(self, link: Link) -> None:
-        self._link = link
+    def __init__(self, calls: BlockingCalls) -> None:
+        self._calls = calls
 
     def write(
         self,
@@ -125,10 +125,10 @@ class ServerShares(Shares):
         parts = [(first_block, data)]
         parts += [(len(manifest.digests), np.frombuffer(manifest.to_bytes(), np.uint8))] if manifest else []
         with _upload_may_expire():
-            self._link.call(self._send(target[0], target[1], parts, progress), TIMEOUT_S_MAX)
+            self._calls.call(self._send(target[0], target[1], parts, progress), TIMEOUT_S_MAX)
 
     async def _send(self, model: int, epoch: int, parts: list[tuple[int, Bytes]], progress: Callable[[], None]) -> None:
-        limit = asyncio.timeout(stall_s := min(STALL_S, self._link.timeout))
+        limit = asyncio.timeout(stall_s := min(STALL_S, self._calls.timeout))
 
         def stored(_size: int) -> None:
             progress()
@@ -137,7 +137,7 @@ class ServerShares(Shares):
 
         try:
             async with limit:
-                await all_of(send(self._link.to, model, epoch, first, data, stored) for first, data in parts)
+                await all_of(send(self._calls.to, model, epoch, first, data, stored) for first, data in parts)
         except TimeoutError:
             raise DeadlineExceeded(f"the servers stored no block for {stall_s:g} s") from None
 

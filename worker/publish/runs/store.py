@@ -28,7 +28,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
-class Link:
+class BlockingCalls:
     """Runs coroutines for a blocking caller, on the client's event loop if there are servers."""
 
     client: Client | None

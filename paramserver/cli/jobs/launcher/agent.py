@@ -6,7 +6,7 @@ The agent has three tasks:
 - If this machine's server has lost its disk, the agent reports when the other servers have rebuilt it.
 - It runs the `watchdog`, which detects hung workers.
 
-`agent_link` starts the agent and passes its settings as one JSON argument. The agent writes one JSON event per line to
+`agent_supervisor` starts the agent with its settings as one JSON argument. The agent writes one JSON event per line to
 standard output. The launcher's orders arrive on standard input (see `Rendezvous.stay`).
 """
 
@@ -28,7 +28,7 @@ from paramserver.admin import status
 from paramserver.admin.requests import Admin, AdminError
 from paramserver.cli import blas, codes
 from paramserver.cli.codes import CommandError
-from paramserver.cli.jobs.launcher.plan import launch_id
+from paramserver.cli.jobs.launcher.job_setup import launch_id
 from paramserver.common.errors import Refusal
 
 STARTING_POLL_S, POLL_S = 0.5, 2.0

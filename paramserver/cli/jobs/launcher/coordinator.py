@@ -23,8 +23,8 @@ import time
 from typing import Any
 
 from paramserver.cli import codes
+from paramserver.cli.jobs.launcher.job_setup import JobSetup
 from paramserver.cli.jobs.launcher.memory import TAKEN_OVER, forbids_restart
-from paramserver.cli.jobs.launcher.plan import JobPlan
 from paramserver.cli.jobs.launcher.restarts import Restarts
 from paramserver.cli.jobs.launcher.workers import READ_BYTES
 
@@ -88,11 +88,11 @@ def _bound() -> socket.socket:
 class Coordinator:
     """Starts an incarnation when all launchers are ready, and ends it at the first failure."""
 
-    def __init__(self, plan: JobPlan, timeout_s: float) -> None:
+    def __init__(self, setup: JobSetup, timeout_s: float) -> None:
         self.token = secrets.token_hex(8)
         self.port = 0
         """The port for the other launchers. A job on one machine has none."""
-        self._plan, self._timeout_s = plan, timeout_s
+        self._setup, self._timeout_s = setup, timeout_s
         self._selector: selectors.BaseSelector | None = None
         self._listener: socket.socket | None = None
         self._store: socket.socket | None = None
@@ -102,13 +102,13 @@ class Coordinator:
         self._ready: set[int] = set()
         self._finished: set[int] = set()
         self._running = self._ended = False
-        self._incarnation, self._restarts = -1, Restarts(plan.max_restarts, plan.restart_window_s)
+        self._incarnation, self._restarts = -1, Restarts(setup.max_restarts, setup.restart_window_s)
         self._waiting_since_s: float | None = None
         self._held_back: tuple[object, ...] = ()
         """The `start` order, while only node rank 0 has received it."""
-        if plan.nodes > 1:
+        if setup.nodes > 1:
             self._listener = _bound()
-            self._listener.listen(plan.nodes + 16)
+            self._listener.listen(setup.nodes + 16)
             self._listener.setblocking(False)
             self.port = self._listener.getsockname()[1]
 
@@ -157,7 +157,7 @@ class Coordinator:
         """
         message, self._held_back = self._held_back, ()
         if message:
-            self._send(message, range(1, self._plan.nodes))
+            self._send(message, range(1, self._setup.nodes))
 
     def _admit(self, connection: Connection, message: object) -> bool:
         match message:
@@ -186,7 +186,7 @@ class Coordinator:
             return
         if kind == "finished":
             self._finished.add(node_rank)
-            if len(self._finished) == self._plan.nodes:
+            if len(self._finished) == self._setup.nodes:
                 self._end(0, "")
         elif kind == "stopping":
             self._order("stop", *fields)
@@ -195,7 +195,7 @@ class Coordinator:
 
     def _restart_or_end(self, code: int, cause: str, obstacle: str = "") -> None:
         """Handle a failure. `obstacle` is why the job must not restart, if the failed machine knows a reason."""
-        if obstacle := TAKEN_OVER if forbids_restart(self._plan.memory) else obstacle:
+        if obstacle := TAKEN_OVER if forbids_restart(self._setup.memory) else obstacle:
             self._end(code, f"{cause}: {obstacle}")
         elif self._restarts.exhausted:
             self._end(code, f"{cause}: restart limit of {self._restarts.limit} reached")
@@ -205,7 +205,7 @@ class Coordinator:
 
     def _start_when_ready(self) -> None:
         self._waiting_since_s = self._waiting_since_s or time.monotonic()
-        missing = ", ".join(str(one) for one in range(self._plan.nodes) if one not in self._ready)
+        missing = ", ".join(str(one) for one in range(self._setup.nodes) if one not in self._ready)
         if not missing:
             # Reserve the new port before releasing the old one, so that no old worker can reach the new store.
             previous, self._store = self._store, _bound()
@@ -225,7 +225,7 @@ class Coordinator:
 
     def _order(self, *message: object) -> None:
         self._running = False
-        self._send(message, range(self._plan.nodes))
+        self._send(message, range(self._setup.nodes))
 
     def _send(self, message: tuple[object, ...], node_ranks: range) -> None:
         for connection, node_rank in self._connections.items():

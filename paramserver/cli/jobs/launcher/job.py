@@ -30,8 +30,8 @@ from typing import BinaryIO, Protocol
 
 from paramserver.cli.jobs.launcher import guard, standby
 from paramserver.cli.jobs.launcher.finished import ADVICE, FinishedRanks
+from paramserver.cli.jobs.launcher.job_setup import JobSetup
 from paramserver.cli.jobs.launcher.memory import TAKEN_OVER, forbids_restart
-from paramserver.cli.jobs.launcher.plan import JobPlan
 from paramserver.cli.jobs.launcher.restarts import Restarts
 from paramserver.cli.jobs.launcher.workers import READ_BYTES, Worker, how_it_ended
 from paramserver.common import rehearsal, stop_notes
@@ -61,7 +61,7 @@ class Job:
 
     def __init__(
         self,
-        plan: JobPlan,
+        setup: JobSetup,
         outputs: Sequence[BinaryIO],
         say: Callable[[str], None],
         services: Sequence[ChildService] = (),
@@ -70,7 +70,7 @@ class Job:
         """The launcher's exit code. It is None until the job begins to stop."""
         self.deadline_s: float | None = None
         """The monotonic time at which the grace period ends, if a signal stopped the job."""
-        self._plan, self._outputs, self._say, self._services = plan, outputs, say, services
+        self._setup, self._outputs, self._say, self._services = setup, outputs, say, services
         self._id = secrets.token_hex(8)
         self._selector = selectors.DefaultSelector()
         self._starters: list[standby.Starter] = []
@@ -78,8 +78,8 @@ class Job:
         """The workers by local rank. A worker stays in this map until its descendants have exited too."""
         self._due: dict[int, str] = {}
         """The local ranks that are waiting for a restart, each with the log line to print for it."""
-        self._restarts = Restarts(plan.max_restarts, plan.restart_window_s)
-        self._finished, self._say_once = FinishedRanks(plan), cache(say)
+        self._restarts = Restarts(setup.max_restarts, setup.restart_window_s)
+        self._finished, self._say_once = FinishedRanks(setup), cache(say)
         self._received: list[signal.Signals] = []
         self._child_exited = False
         self._foreign: set[int] = set()
@@ -121,7 +121,7 @@ class Job:
         if worker is None or worker.kill_at_s is not None or now_s - worker.started_s < waited_s:
             return
         self._say(f"watchdog: rank {worker.rank} on {socket.gethostname()} hangs: {cause}; its Python stack follows")
-        for hung in self._workers.values() if self._plan.master_port else [worker]:
+        for hung in self._workers.values() if self._setup.master_port else [worker]:
             members = self._members(hung, tree.table())
             for pid in members:
                 with contextlib.suppress(OSError):
@@ -133,35 +133,35 @@ class Job:
     # --- the event loop
 
     def _start_all(self, directory: Path) -> None:
-        plan, say_once = self._plan, cache(self._say)
-        wanted = plan.warm and plan.max_restarts > 0
-        obstacle = standby.obstacle(plan.command) if wanted else ""
-        for local in range(plan.workers):
+        setup, say_once = self._setup, cache(self._say)
+        wanted = setup.warm and setup.max_restarts > 0
+        obstacle = standby.obstacle(setup.command) if wanted else ""
+        for local in range(setup.workers):
             record = directory / f"imports-{local}" if wanted and not obstacle else None
-            environment = partial(plan.environment, local, base={**os.environ, guard.MARK: f"{self._id}:{local}"})
-            starter = standby.Starter(plan.rank(local), plan.command, environment, record, self._selector, say_once)
+            environment = partial(setup.environment, local, base={**os.environ, guard.MARK: f"{self._id}:{local}"})
+            starter = standby.Starter(setup.rank(local), setup.command, environment, record, self._selector, say_once)
             self._starters.append(starter)
         self._start_workers()
         if obstacle:
             self._say(f"restarts are cold: {obstacle}")
 
     def _start_workers(self) -> None:
-        for local in range(self._plan.workers):
+        for local in range(self._setup.workers):
             self._start(local)
         self._announce()
 
     def _announce(self) -> None:
-        plan = self._plan
+        setup = self._setup
         pids = ", ".join(str(worker.process.pid) for worker in self._workers.values())
-        self._say(f"{_workers(plan.workers)}, process{'es' * (plan.workers > 1)} {pids}")
-        if plan.gpus is not None:
-            self._say(plan.gpus)
+        self._say(f"{_workers(setup.workers)}, process{'es' * (setup.workers > 1)} {pids}")
+        if setup.gpus is not None:
+            self._say(setup.gpus)
 
     def _unfinished(self) -> bool:
         return bool(self._workers)
 
     def _wants_standby(self, local: int) -> bool:
-        may_restart = self._plan.restart_window_s is not None or not self._restarts.exhausted
+        may_restart = self._setup.restart_window_s is not None or not self._restarts.exhausted
         return self.code is None and may_restart and local in self._workers
 
     def _turn(self) -> None:
@@ -197,16 +197,16 @@ class Job:
     # --- workers
 
     def _start(self, local: int) -> None:
-        rank, logs = self._plan.rank(local), self._plan.log_folder
+        rank, logs = self._setup.rank(local), self._setup.log_folder
         self._finished.forget_wait(local)
-        stop_notes.write(self._plan.session_file(local), "")
+        stop_notes.write(self._setup.session_file(local), "")
         worker = Worker(rank, self._starters[local].start, logs and logs / f"rank{rank}.log", self._outputs)
         self._workers[local] = worker
         for pipe in worker.pipes:
             self._selector.register(pipe, selectors.EVENT_READ, worker)
 
     def _exited(self, local: int, worker: Worker, code: int) -> None:
-        worker.code, now_s, plan = code, time.monotonic(), self._plan
+        worker.code, now_s, setup = code, time.monotonic(), self._setup
         how = f"rank {worker.rank} {how_it_ended(code)} after {now_s - worker.started_s:.1f} s"
         if self.code is None and local not in self._due:
             self._record_exit(worker, code)
@@ -225,20 +225,20 @@ class Job:
             self.fail(128 - code if code < 0 else code, f"{how}: restart limit of {self._restarts.limit} reached,")
         else:
             self._restarts.add()
-            self._due |= dict.fromkeys(range(plan.workers) if plan.master_port else (), "")
+            self._due |= dict.fromkeys(range(setup.workers) if setup.master_port else (), "")
             self._due[local] = f"{how}: {self._restarts}"
             for one in (self._workers[due] for due in self._due if due in self._workers):
                 # The worker has exited, but its descendants may still be running. Normally they are killed at once.
                 # After a recent preemption warning, they get the rest of the grace period, because one of them may
                 # still be saving a checkpoint. That happens if the worker was only a wrapper script.
                 if one.kill_at_s is None:
-                    one.kill_at_s = now_s if one.warned_s is None else one.warned_s + plan.grace_s
+                    one.kill_at_s = now_s if one.warned_s is None else one.warned_s + setup.grace_s
 
     def _restart_obstacle(self) -> str:
         """Return why the job must not restart, if a worker of this machine has reported that."""
-        if forbids_restart(self._plan.memory):
+        if forbids_restart(self._setup.memory):
             return TAKEN_OVER
-        return stop_notes.read(map(self._plan.session_file, range(self._plan.workers)))
+        return stop_notes.read(map(self._setup.session_file, range(self._setup.workers)))
 
     def _record_exit(self, worker: Worker, code: int) -> None:
         """Tell a rehearsal about an exit that the launcher has not caused."""
@@ -248,12 +248,12 @@ class Job:
         """Note an exit that causes no restart, and stop the worker's descendants."""
         worker.code = code
         if worker.kill_at_s is None:
-            worker.kill_at_s = time.monotonic() + self._plan.grace_s
+            worker.kill_at_s = time.monotonic() + self._setup.grace_s
             self._ask_to_stop(worker, signal.SIGTERM, tree.table())
 
     def _advance(self) -> None:
         """Start the workers that are due for a restart."""
-        group = self._plan.master_port is not None
+        group = self._setup.master_port is not None
         ready = [] if group and self._workers else [local for local in self._due if local not in self._workers]
         for local in ready:
             self._start(local)
@@ -277,7 +277,7 @@ class Job:
 
         If only one worker remains, all orphans count as its processes, including those whose origin is unknown.
         """
-        leader, mark = worker.process.pid, f"{self._id}:{worker.rank - self._plan.rank(0)}"
+        leader, mark = worker.process.pid, f"{self._id}:{worker.rank - self._setup.rank(0)}"
         orphans = self._orphans(processes)
         if len(self._workers) > 1:
             orphans = {pid for pid in orphans if processes[pid].session == leader or guard.mark_of(pid) == mark}
@@ -389,13 +389,13 @@ class Job:
                     worker.kill_at_s = 0.0
             else:
                 if self.code is None:
-                    self.code, self.deadline_s = 128 + number, time.monotonic() + self._plan.grace_s
+                    self.code, self.deadline_s = 128 + number, time.monotonic() + self._setup.grace_s
                     self._say(forwarded + "; press Ctrl-C again to kill" * (number == signal.SIGINT))
                 self._stop(number)
 
     def _stop(self, number: signal.Signals) -> None:
         self._due.clear()
-        processes, kill_at_s = tree.table(), time.monotonic() + self._plan.grace_s
+        processes, kill_at_s = tree.table(), time.monotonic() + self._setup.grace_s
         for worker in self._workers.values():
             worker.kill_at_s = worker.kill_at_s or kill_at_s
             self._ask_to_stop(worker, number, processes)
@@ -414,20 +414,20 @@ class Job:
         whenever it connects. An unchanged file therefore means that the worker never connected.
         """
         versions: list[tuple[int, int] | None] = []
-        for local in range(self._plan.workers):
+        for local in range(self._setup.workers):
             try:
-                status = self._plan.session_file(local).stat()
+                status = self._setup.session_file(local).stat()
                 versions.append((status.st_ino, status.st_mtime_ns))
             except OSError:
                 versions.append(None)
         return versions
 
     def _warn_about_unused_sessions(self, before: Sequence[tuple[int, int] | None]) -> None:
-        plan, versions = self._plan, self._session_versions()
-        unused = [str(plan.rank(local)) for local, version in enumerate(versions) if version == before[local]]
+        setup, versions = self._setup, self._session_versions()
+        unused = [str(setup.rank(local)) for local, version in enumerate(versions) if version == before[local]]
         # If the workers form a torch.distributed process group (`master_port`), only the first of them connects. It is
         # then normal for the others to leave their session files unused.
-        if (len(unused) == plan.workers and plan.nodes > 1) or (len(unused) > 1 and not plan.master_port):
+        if (len(unused) == setup.workers and setup.nodes > 1) or (len(unused) > 1 and not setup.master_port):
             self._say(
                 f"warning: ranks {', '.join(unused)} exited without using their session files. Unless the script "
                 "passes its own servers or session file, it did not connect: each rank trained alone, probably on the "

@@ -18,7 +18,7 @@ from paramserver.cli import codes
 from paramserver.cli.jobs.launcher import pulses
 from paramserver.cli.jobs.launcher.coordinator import Connection, Coordinator
 from paramserver.cli.jobs.launcher.job import ChildService, Job
-from paramserver.cli.jobs.launcher.plan import JobPlan
+from paramserver.cli.jobs.launcher.job_setup import JobSetup
 from paramserver.cli.jobs.launcher.workers import Worker, how_it_ended
 from paramserver.net.interfaces import GLOO_INTERFACE, address_towards, gloo_settings
 
@@ -37,7 +37,7 @@ class JobTogether(Job):
 
     def __init__(
         self,
-        plan: JobPlan,
+        setup: JobSetup,
         outputs: Sequence[BinaryIO],
         say: Callable[[str], None],
         services: Sequence[ChildService],
@@ -45,7 +45,7 @@ class JobTogether(Job):
         locate: Callable[[], tuple[tuple[str, ...], int, str] | None],
         timeout_s: float,
     ) -> None:
-        super().__init__(plan, outputs, say, services)
+        super().__init__(setup, outputs, say, services)
         self._coordinator, self._locate, self._timeout_s = coordinator, locate, timeout_s
         self._connection: Connection | None = None
         self._located: tuple[tuple[str, ...], int, str] | None = None
@@ -60,7 +60,7 @@ class JobTogether(Job):
         self._problem = ""
         self._pulses: dict[int, pulses.Pulse] = {}
         self._doubted = False
-        self._name_is_reachable = plan.nodes > 1 and bool(address_towards([socket.gethostname()]))
+        self._name_is_reachable = setup.nodes > 1 and bool(address_towards([socket.gethostname()]))
 
     def _start_all(self, directory: Path) -> None:
         self._directory = directory
@@ -94,7 +94,7 @@ class JobTogether(Job):
     def _stop(self, number: signal.Signals) -> None:
         # Report this first. The other machines would otherwise count the exits of their workers as a failure.
         if self._connection is not None:
-            self._connection.send("stopping", f"node rank {self._plan.node_rank} is stopping")
+            self._connection.send("stopping", f"node rank {self._setup.node_rank} is stopping")
         if self._coordinator is not None:
             self._coordinator.serve()
         # A scheduler signals all launchers, so another launcher may have stopped these workers already. A second
@@ -105,7 +105,7 @@ class JobTogether(Job):
     def _advance(self) -> None:
         if self.code is None:
             self._connect()
-            self._watch(self._plan.watchdog_s)
+            self._watch(self._setup.watchdog_s)
         if self.code is None and not self._workers:
             self._report(*(("finished",) if self._running else ("ready", self._incarnation, self._restarts.total)))
         if self._coordinator is not None:
@@ -157,7 +157,7 @@ class JobTogether(Job):
         self._restarts.advance_to(restarts)
         variables = {"MASTER_ADDR": self._master_address, "MASTER_PORT": str(port), **self._interface()}
         for local, starter in enumerate(self._starters):
-            if self._plan.watchdog_s is not None:
+            if self._setup.watchdog_s is not None:
                 self._pulses[local] = pulses.Pulse(self._directory / f"pulse-{local}")
                 variables = variables | {pulses.VARIABLE: str(self._pulses[local].path)}
             starter.prepare(incarnation, variables)
@@ -169,22 +169,22 @@ class JobTogether(Job):
             return
         pids = ", ".join(str(worker.process.pid) for worker in self._workers.values())
         warm = " (warm)" * all(starter.warm for starter in self._starters)
-        self._say(f"{self._cause}, process{'es' * (self._plan.workers > 1)} {pids}{warm}")
+        self._say(f"{self._cause}, process{'es' * (self._setup.workers > 1)} {pids}{warm}")
 
     def _interface(self) -> dict[str, str]:
         """Return the variable that the script's own gloo groups need if this machine's name resolves to loopback."""
         assert self._connection is not None
-        if self._plan.nodes == 1 or GLOO_INTERFACE in os.environ or self._name_is_reachable:
+        if self._setup.nodes == 1 or GLOO_INTERFACE in os.environ or self._name_is_reachable:
             return {}
         return gloo_settings(self._coordinator.peers() if self._coordinator else [self._connection.peer()])
 
     def _kill_workers(self) -> None:
         """Kill the workers. After a recent preemption warning, let them store their state within the grace period."""
         # Another machine's watchdog may have been a moment faster, and the rank that hangs may be on this one.
-        self._watch(self._plan.watchdog_s and 0.8 * self._plan.watchdog_s)
+        self._watch(self._setup.watchdog_s and 0.8 * self._setup.watchdog_s)
         now_s = time.monotonic()
         for worker in (one for one in self._workers.values() if not one.aborted):
-            worker.kill_at_s = now_s if worker.warned_s is None else worker.warned_s + self._plan.grace_s
+            worker.kill_at_s = now_s if worker.warned_s is None else worker.warned_s + self._setup.grace_s
             if worker.kill_at_s <= now_s:
                 worker.process.signal(signal.SIGKILL)
 
@@ -210,7 +210,7 @@ class JobTogether(Job):
                     self._connection = self._coordinator.attach(self._selector)
                 else:
                     self._connection = Connection(socket.create_connection((host, port), CONNECT_S), self._selector)
-                self._connection.send("hello", token, self._plan.node_rank)
+                self._connection.send("hello", token, self._setup.node_rank)
                 self._located, self._master_address, self._reported = located, host, False
                 return
             except OSError as error:

@@ -1,10 +1,10 @@
 """Handles an operator's requests to change nodes and replicas, on the leader of the metadata group (group 0).
 
-Each request starts with a survey, which queries the status of all nodes. A plan is made from the survey, and a dry run
-stops there. Otherwise, the plan is committed as one command in the caller's session. Sessions deduplicate commands, so
-a retry starts nothing twice. If the plan includes leadership transfers, they run after that commit.
+Each request starts with a survey, which queries the status of all nodes. The actions follow from it, and a dry run
+stops there. Otherwise, they are committed as one command in the caller's session. Sessions deduplicate commands, so a
+retry starts nothing twice. Any leadership transfers run after that commit.
 
-The plan's replica moves continue in the background (`replica_moves.py`), whether or not the caller waits.
+The replica moves continue in the background (`replica_moves.py`), whether or not the caller waits.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from paramserver.server.catalogue.models import table_groups
 from paramserver.server.catalogue.models.footprint import Footprints
 from paramserver.server.catalogue.placement import draining, planning, rebalancing, replacing
 from paramserver.server.catalogue.placement.observations import NodeClient, Survey, UnregisteredNode
-from paramserver.server.catalogue.placement.planning import LeaderTransfer, PlacementPlan, Regroup
+from paramserver.server.catalogue.placement.planning import Actions, LeaderTransfer, Regroup
 from paramserver.server.catalogue.placement.rebalancing import Rebalance
 from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Leftover, Placement, Reshape
 from paramserver.server.catalogue.placement.replica_moves import Mover
@@ -118,31 +118,35 @@ class Administration:
         """Serializes the requests and repairs that start moves."""
 
     def turn(self, request: AdminRequest) -> contextlib.AbstractAsyncContextManager[None]:
-        """Return the lock to hold from `plan` through `carry_out`, so that repeated requests take turns."""
+        """Return the lock to hold from `decide` through `carry_out`, so that repeated requests take turns."""
         return self.turns if isinstance(request, Rebalance | ReplaceNode | MoveReplica) else contextlib.nullcontext()
 
-    async def execute(self, request: AdminRequest, commit: Commit) -> tuple[PlacementPlan, list[int]]:
-        """Plan the request and carry it out. Return the plan, and the numbers of the moves that it has started."""
+    async def execute(self, request: AdminRequest, commit: Commit) -> tuple[Actions, list[int]]:
+        """Carry out the request. Return its actions, and the numbers of the moves that they have started."""
         if not _drained_by(request):
             async with self.turn(request):
-                plan = await self.plan(request)
-                return plan, await self.carry_out(plan, commit)
+                actions = await self.decide(request)
+                return actions, await self.carry_out(actions, commit)
         # Drains take turns, so that each is checked together with the earlier ones. They arrive in batches and a survey
         # can take a second, so the survey precedes the turn.
         changes = self._machine.placement.next_move, self._regroups
         earlier, survey = await self.observe()
         async with self.turns:
             placement = self._machine.placement.with_moves_of(earlier)
-            plan = self._drain(placement, survey, request, may_start=changes == (placement.next_move, self._regroups))
-            if isinstance(request, Rebalance) and plan.reshape is None:
-                plan = replace(plan, steps=())  # The client polls with this request, and has printed the forecast.
-            return plan, await self.carry_out(plan, commit)
+            actions = self._drain(
+                placement, survey, request, may_start=changes == (placement.next_move, self._regroups)
+            )
+            if isinstance(request, Rebalance) and actions.reshape is None:
+                actions = replace(
+                    actions, steps=()
+                )  # The client polls with this request, and has printed the forecast.
+            return actions, await self.carry_out(actions, commit)
 
     async def survey(self) -> Survey:
         return await self._node_client.survey(self._machine.nodes.values(), self._machine.groups)
 
     async def observe(self) -> tuple[Placement, Survey]:
-        """Return what a plan is made from: the placement, and a survey that includes the sizes of the groups."""
+        """Return what a decision needs: the placement, and a survey that includes the sizes of the groups."""
         before = self._machine.placement
         survey = await self.survey()
         models = self._machine.models.values()
@@ -150,8 +154,8 @@ class Administration:
         survey = replace(survey, reserved=reserved, stored=stored, outdated=self._outdated_nodes())
         return self._machine.placement.with_moves_of(before), survey
 
-    async def plan(self, request: AdminRequest, *, dry_run: bool = False) -> PlacementPlan:
-        """Survey the cluster and plan the request. Raises `Refusal` if the request is not possible."""
+    async def decide(self, request: AdminRequest, *, dry_run: bool = False) -> Actions:
+        """Survey the cluster and decide on the actions. Raises `Refusal` if the request is not possible."""
         newcomer = await self._newcomer(request)
         before = self._machine.placement
         placement, survey = await self.observe()
@@ -162,9 +166,11 @@ class Administration:
                 return self._drain(placement, survey, request)
             case Rebalance():
                 if before.directory != placement.directory:  # The cluster changed during the survey.
-                    return await self.plan(request, dry_run=dry_run)
-                plan = self._with_enough_streams(rebalancing.plan(placement, survey, request, dry_run=dry_run), survey)
-                return self._with_advice(plan, placement)
+                    return await self.decide(request, dry_run=dry_run)
+                actions = self._with_enough_streams(
+                    rebalancing.decide(placement, survey, request, dry_run=dry_run), survey
+                )
+                return self._with_advice(actions, placement)
             case AddNode(address=address):
                 return planning.add(placement, survey, _present(newcomer), address)
             case RemoveNode(node):
@@ -183,44 +189,42 @@ class Administration:
             case TransferTo(group, to_node):
                 return planning.transfer(placement, survey, group, to_node)
 
-    async def carry_out(self, plan: PlacementPlan, commit: Commit) -> list[int]:
-        """Record the plan and transfer leaderships. Return the numbers of the moves that now run in the background."""
-        if plan.obsolete:
-            # A group has one move at a time, so the plan cannot be recorded yet. The caller's retry plans again.
-            self.mover.give_up(plan.obsolete, "a replacement supersedes it")
+    async def carry_out(self, actions: Actions, commit: Commit) -> list[int]:
+        """Record the actions and transfer leaderships. Return the numbers of the moves that now run in the background."""
+        if actions.obsolete:
+            # A group has one move at a time, so the actions cannot be recorded yet. A retry decides again.
+            self.mover.give_up(actions.obsolete, "a replacement supersedes it")
             raise Refusal(Reason.NOT_READY, "earlier moves of these replicas are being cancelled", retry_after_ms=100)
         moves: list[int] = []
-        # First delete the replicas that have left their groups, and change the voters. Once `plan.reshape` is
+        # First delete the replicas that have left their groups, and change the voters. Once the reshape is
         # committed, a retry of the request skips planning and would not repeat these steps.
-        await asyncio.gather(*map(self._delete, plan.strays))
-        for regroup in plan.regroups:
+        await asyncio.gather(*map(self._delete, actions.strays))
+        for regroup in actions.regroups:
             await self._regroup(regroup)
-        if plan.reshape is not None:
-            first = (await commit(plan.reshape)).value
-            moves = list(range(first, first + len(plan.reshape.moves)))
+        if actions.reshape is not None:
+            first = (await commit(actions.reshape)).value
+            moves = list(range(first, first + len(actions.reshape.moves)))
             self.mover.poke()
-        for transfer in plan.transfers:
+        for transfer in actions.transfers:
             try:
                 await self._transfer(transfer)
             except Refusal as refusal:
-                if plan.progress is None:
+                if actions.progress is None:
                     raise
                 log.info("group %d: %s; the next round tries again", transfer.group, refusal.message)
         return moves
 
     # --- helpers
 
-    def _drain(
-        self, placement: Placement, survey: Survey, request: AdminRequest, *, may_start: bool = True
-    ) -> PlacementPlan:
+    def _drain(self, placement: Placement, survey: Survey, request: AdminRequest, *, may_start: bool = True) -> Actions:
         numbers = _drained_by(request) or [n for n, node in placement.nodes.items() if node.state is NodeState.DRAINING]
-        plan = draining.plan(placement, survey, numbers, may_start=may_start)
-        if isinstance(request, DrainNode) and not plan.steps:
-            return replace(plan, steps=(f"nothing more: node {request.node} receives no replicas and has no voter",))
-        return plan if plan.reshape is None else self._with_enough_streams(plan, survey)
+        actions = draining.decide(placement, survey, numbers, may_start=may_start)
+        if isinstance(request, DrainNode) and not actions.steps:
+            return replace(actions, steps=(f"nothing more: node {request.node} receives no replicas and has no voter",))
+        return actions if actions.reshape is None else self._with_enough_streams(actions, survey)
 
-    def _with_enough_streams(self, plan: PlacementPlan, survey: Survey) -> PlacementPlan:
-        """Return the plan, or raise `Refusal` if some model's ranks could not all open their streams afterwards.
+    def _with_enough_streams(self, actions: Actions, survey: Survey) -> Actions:
+        """Return the actions, or raise `Refusal` if some model's ranks could not all open their streams afterwards.
 
         The check ignores nodes that are down, so it never prevents draining a dead node.
         """
@@ -228,18 +232,18 @@ class Administration:
         for model in self._machine.models.values():
             before, after = (
                 len({node for group in model.groups for node in layout.get(group, ())} & survey.up)
-                for layout in (now, {**now, **plan.layout})
+                for layout in (now, {**now, **actions.layout})
             )
             self._check_streams(model, before, after)
-        return plan
+        return actions
 
-    def _with_advice(self, plan: PlacementPlan, placement: Placement) -> PlacementPlan:
+    def _with_advice(self, actions: Actions, placement: Placement) -> Actions:
         """Add the models that need more parts to the result of a rebalance."""
-        assert plan.progress is not None
+        assert actions.progress is not None
         lines = table_groups.advice(
-            self._machine.models.values(), table_groups.staying_voters(placement.nodes, plan.layout)
+            self._machine.models.values(), table_groups.staying_voters(placement.nodes, actions.layout)
         )
-        return replace(plan, progress=replace(plan.progress, outcome=(*plan.progress.outcome, *lines)))
+        return replace(actions, progress=replace(actions.progress, outcome=(*actions.progress.outcome, *lines)))
 
     async def _transfer(self, transfer: LeaderTransfer) -> None:
         observed = await self._node_client.observe_group(transfer.group)
@@ -247,7 +251,7 @@ class Administration:
             await self._node_client.transfer(observed, transfer.to)
 
     async def _regroup(self, regroup: Regroup) -> None:
-        """Reorder or remove a group's voters. A failure raises a retryable `Refusal`, and the retry plans again."""
+        """Reorder or remove a group's voters. A failure raises a retryable `Refusal`, and the retry decides again."""
         observed, voters = regroup.observed, regroup.voters
         try:
             if observed.leader not in voters:

@@ -16,7 +16,7 @@ from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.server.catalogue.placement import healing, planning, rebalancing
 from paramserver.server.catalogue.placement.balance import Balance, Layout
 from paramserver.server.catalogue.placement.observations import Survey
-from paramserver.server.catalogue.placement.planning import PlacementPlan, RebalanceProgress, nodes_of, standing
+from paramserver.server.catalogue.placement.planning import Actions, RebalanceProgress, nodes_of, standing
 from paramserver.server.catalogue.placement.records import Placement, Reshape
 from paramserver.server.catalogue.state import NodeState
 
@@ -30,7 +30,7 @@ class WaitingMove:
     has_leader: bool
 
 
-def plan(placement: Placement, survey: Survey, numbers: Sequence[NodeId], *, may_start: bool = True) -> PlacementPlan:
+def decide(placement: Placement, survey: Survey, numbers: Sequence[NodeId], *, may_start: bool = True) -> Actions:
     """Return the command that records the drains, and a forecast of their steps. Raises `Refusal`.
 
     With `may_start`, the command includes the planner's first moves.
@@ -66,7 +66,7 @@ def plan(placement: Placement, survey: Survey, numbers: Sequence[NodeId], *, may
         if balance.crowding(final[group]) > balance.crowding(layouts[0][group])
     ]
     repairs = healing.decide_drains(wished, surveyed).repairs if marked and may_start else ()
-    moves = tuple(move for one in repairs if one.plan.reshape is not None for move in one.plan.reshape.moves)
+    moves = tuple(move for one in repairs if one.actions.reshape is not None for move in one.actions.reshape.moves)
     is_empty = _are_empty(wished, survey, numbers)
     progress = RebalanceProgress(
         settled=is_empty and not marked,
@@ -75,7 +75,7 @@ def plan(placement: Placement, survey: Survey, numbers: Sequence[NodeId], *, may
         outcome=(*rebalancing.describe_nodes(survey, hosts, final, led=False), *warnings),
     )
     why = f"drain node {numbers[0]}" if len(numbers) == 1 else f"drain {len(numbers)} nodes"
-    return PlacementPlan(
+    return Actions(
         Reshape(why, marked, moves) if marked else None,
         steps=(*steps, *warnings),
         arithmetic=tuple(standing(survey.groups[group], survey.up) for group in changed),

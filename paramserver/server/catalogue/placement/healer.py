@@ -154,7 +154,7 @@ class Healer:
                 else:
                     log.warning("healing: %s", repair.description)
                 try:
-                    await self._administration.carry_out(repair.plan, self._commit)
+                    await self._administration.carry_out(repair.actions, self._commit)
                 except Refusal as refusal:  # One group must not hold up the others.
                     log.info("healing: %s; the next check tries again", refusal.message)
                 self._repairing = self._repairing or bool(self._activities())

@@ -27,7 +27,7 @@ from paramserver.server.catalogue.placement.balance import Balance, Voters
 from paramserver.server.catalogue.placement.facts import Absences
 from paramserver.server.catalogue.placement.moved import has_lost_address
 from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey
-from paramserver.server.catalogue.placement.planning import PlacementPlan, nodes_of
+from paramserver.server.catalogue.placement.planning import Actions, nodes_of
 from paramserver.server.catalogue.placement.records import HEALING, Placement, Reshape, WantedMove
 from paramserver.server.catalogue.state import NodeRecord, NodeState
 
@@ -55,7 +55,7 @@ class Kind(Enum):
 class Repair:
     kind: Kind
     description: str
-    plan: PlacementPlan
+    actions: Actions
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,7 +212,7 @@ class Planner:
                 free = [node for node in balance.targets if not observed.at(node)]
                 targets = [node for node in free if self._survey.leader_reaches(observed, node)]
                 if move := balance.draining_move(group, targets, lagging=lagging, unsteady=unsteady):
-                    self._plan_move(Kind.DRAIN, observed, *move)
+                    self._add_move(Kind.DRAIN, observed, *move)
                     copies_left -= 1
                 else:
                     self._reasons = dict.fromkeys(leaving, self._why_no_target(observed)) | self._reasons
@@ -257,9 +257,9 @@ class Planner:
         """Plan a move, unless enough copies are in progress. `source` is 0 for an additional voter."""
         if self._copies_left > 0:
             self._copies_left -= 1
-            self._plan_move(kind, observed, source, target)
+            self._add_move(kind, observed, source, target)
 
-    def _plan_move(self, kind: Kind, observed: ObservedGroup, source: NodeId, target: NodeId) -> None:
+    def _add_move(self, kind: Kind, observed: ObservedGroup, source: NodeId, target: NodeId) -> None:
         self._changed.add(observed.group)
         if source != target:
             self._balance.count(observed.group, source, target)
@@ -268,16 +268,16 @@ class Planner:
 
     def _shrink(self, observed: ObservedGroup, kept: Voters, kind: Kind = Kind.SHRINK) -> None:
         self._changed.add(observed.group)
-        plan = PlacementPlan(regroups=(planning.regroup(observed, kept),))
-        self._repairs.append(Repair(kind, f"{Kind.SHRINK.value.format(observed.group)}, on {nodes_of(kept)}", plan))
+        actions = Actions(regroups=(planning.regroup(observed, kept),))
+        self._repairs.append(Repair(kind, f"{Kind.SHRINK.value.format(observed.group)}, on {nodes_of(kept)}", actions))
 
     def _delete_former_replicas(self, groups: Collection[GroupId]) -> None:
         """Delete the replicas that a group dropped while their nodes were away. A move deletes its own."""
         recorded = {(one.group, one.replica) for one in self._placement.leftovers}
         for stray in planning.strays(self._placement, self._survey):
             if stray.group in groups and (stray.group, stray.replica) not in recorded:
-                plan = PlacementPlan(strays=(stray,))
-                self._repairs.append(Repair(Kind.DELETE, Kind.DELETE.value.format(stray.node), plan))
+                actions = Actions(strays=(stray,))
+                self._repairs.append(Repair(Kind.DELETE, Kind.DELETE.value.format(stray.node), actions))
 
     # --- nodes
 
@@ -302,7 +302,7 @@ class Planner:
     ) -> None:
         description = kind.value.format(subject)
         why = description if kind is Kind.DRAIN else HEALING + description
-        self._repairs.append(Repair(kind, description, PlacementPlan(Reshape(why, nodes, moves))))
+        self._repairs.append(Repair(kind, description, Actions(Reshape(why, nodes, moves))))
 
     # --- explanations, which change no decision
 

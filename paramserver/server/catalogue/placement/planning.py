@@ -1,7 +1,7 @@
-"""Turns an operator's request to change nodes or replicas into a plan, or rejects it with an explanation.
+"""Turns an operator's request to change nodes or replicas into actions, or rejects it with an explanation.
 
 The functions are pure. Their inputs are the recorded placement of replicas and a survey, which holds the nodes' current
-status. A plan never costs a Raft group its quorum, and never contains a change that the group's live voters cannot
+status. Actions never cost a Raft group its quorum, and never contain a change that the group's live voters cannot
 commit. A rejection states how many voters the group has, how many it needs, and what to do. The survey may be out of
 date, so the state machine and each group's leader repeat the checks that safety depends on.
 """
@@ -58,7 +58,7 @@ class RebalanceProgress:
 
 
 @dataclass(frozen=True, slots=True)
-class PlacementPlan:
+class Actions:
     """The actions that fulfill a request.
 
     `reshape` is the command to record, or None. `steps` and `arithmetic` are lines for the operator, which describe the
@@ -75,7 +75,7 @@ class PlacementPlan:
     layout: Layout = field(default_factory=dict)
     """For a drain or rebalance, the nodes of each group's voters once all moves are complete."""
     obsolete: tuple[int, ...] = ()
-    """The numbers of the moves that must be cancelled before this plan can be recorded."""
+    """The numbers of the moves that must be cancelled before these actions can be recorded."""
 
 
 # --- quorums
@@ -118,7 +118,7 @@ def change_possible(observed: ObservedGroup, up: Collection[NodeId]) -> str:
 # --- nodes
 
 
-def add(placement: Placement, survey: Survey, newcomer: UnregisteredNode, address: str) -> PlacementPlan:
+def add(placement: Placement, survey: Survey, newcomer: UnregisteredNode, address: str) -> Actions:
     node = NodeRecord(newcomer.node, address, newcomer.node_uuid)
     known = placement.nodes.get(node.node)
     if known is not None and known.state is not NodeState.REMOVED and known.node_uuid != node.node_uuid:
@@ -131,15 +131,15 @@ def add(placement: Placement, survey: Survey, newcomer: UnregisteredNode, addres
     if known is not None and known.state is not NodeState.REMOVED:
         node = replace(known, address=address)
         if node == known:
-            return PlacementPlan(steps=(f"nothing: node {node.node} at {address} is already in the cluster",))
+            return Actions(steps=(f"nothing: node {node.node} at {address} is already in the cluster",))
     steps = [
         f"record node {node.node} at {address}, data directory {node.node_uuid.hex()}, in group 0",
         f"notify {nodes_of(sorted(survey.up | {node.node}))}",
     ]
-    return PlacementPlan(Reshape(f"add node {node.node}", (node,)), (), tuple(steps), unchanged(survey))
+    return Actions(Reshape(f"add node {node.node}", (node,)), (), tuple(steps), unchanged(survey))
 
 
-def remove(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan:
+def remove(placement: Placement, survey: Survey, number: NodeId) -> Actions:
     node = known_node(placement, number)
     held = {group: observed for group, observed in all_groups(survey) if observed.at(number)}
     if held:
@@ -151,16 +151,16 @@ def remove(placement: Placement, survey: Survey, number: NodeId) -> PlacementPla
             hint=f"move them first with paramserver node drain {number} or paramserver node replace {number} NEW",
         )
     if node.state is NodeState.REMOVED:
-        return PlacementPlan(steps=(f"nothing: node {number} was already removed",))
+        return Actions(steps=(f"nothing: node {number} was already removed",))
     gone = replace(node, state=NodeState.REMOVED, then_remove=False, expires=False)
     steps = (
         f"record in group 0 that data directory {node.node_uuid.hex()} of node {number} is permanently excluded",
         f"notify {nodes_of(sorted(survey.up))}",
     )
-    return PlacementPlan(Reshape(f"remove node {number}", (gone,)), (), steps, unchanged(survey))
+    return Actions(Reshape(f"remove node {number}", (gone,)), (), steps, unchanged(survey))
 
 
-def drain_leaders(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan:
+def drain_leaders(placement: Placement, survey: Survey, number: NodeId) -> Actions:
     """Plan to transfer all leaderships away from a node, which keeps its replicas."""
     node = known_node(placement, number)
     leads = Counter(observed.leader_node for observed in survey.groups.values())
@@ -192,18 +192,18 @@ def drain_leaders(placement: Placement, survey: Survey, number: NodeId) -> Place
     if reshape is not None:
         steps.insert(0, f"record that node {number} must not lead any group")
     steps = steps or [f"nothing: node {number} leads no group"]
-    return PlacementPlan(reshape, tuple(transfers), tuple(steps), tuple(arithmetic))
+    return Actions(reshape, tuple(transfers), tuple(steps), tuple(arithmetic))
 
 
-def undo_drain(placement: Placement, survey: Survey, number: NodeId) -> PlacementPlan:
+def undo_drain(placement: Placement, survey: Survey, number: NodeId) -> Actions:
     node = known_node(placement, number)
     active = replace(node, state=NodeState.ACTIVE, then_remove=False)
     cancel = tuple(move.group for move in placement.moves.values() if move.from_node == number and not move.cancelled)
     if active == node and not cancel:
-        return PlacementPlan(steps=(f"nothing: node {number} is active",))
+        return Actions(steps=(f"nothing: node {number} is active",))
     steps = [f"group {group}: cancel its move" for group in cancel]
     steps.append(f"record that node {number} may hold replicas and lead again")
-    return PlacementPlan(
+    return Actions(
         Reshape(f"node {number} is active again", (active,), (), cancel), (), tuple(steps), unchanged(survey)
     )
 
@@ -211,7 +211,7 @@ def undo_drain(placement: Placement, survey: Survey, number: NodeId) -> Placemen
 # --- groups
 
 
-def move(placement: Placement, survey: Survey, group: GroupId, from_node: NodeId, to_node: NodeId) -> PlacementPlan:
+def move(placement: Placement, survey: Survey, group: GroupId, from_node: NodeId, to_node: NodeId) -> Actions:
     observed = _observed(survey, group)
     source, target = known_node(placement, from_node), known_node(placement, to_node)
     held = observed.at(from_node)
@@ -244,7 +244,7 @@ def move(placement: Placement, survey: Survey, group: GroupId, from_node: NodeId
     arithmetic = change_possible(observed, survey.up)
     check_room(placement, survey, to_node, [group])
     wanted = wanted_move(observed, held[0], from_node, source.node_uuid, to_node)
-    return PlacementPlan(
+    return Actions(
         Reshape(f"move group {group} from node {from_node} to node {to_node}", (), (wanted,)),
         (),
         (
@@ -255,7 +255,7 @@ def move(placement: Placement, survey: Survey, group: GroupId, from_node: NodeId
     )
 
 
-def cancel(placement: Placement, survey: Survey, group: GroupId) -> PlacementPlan:
+def cancel(placement: Placement, survey: Survey, group: GroupId) -> Actions:
     moving = placement.move_of(group)
     if moving is None:
         raise Refusal(Reason.NOT_FOUND, f"no replica of group {group} is being moved", field="group")
@@ -263,10 +263,10 @@ def cancel(placement: Placement, survey: Survey, group: GroupId) -> PlacementPla
         f"group {group}: cancel the move to node {moving.to_node}, unless its replica {moving.replica} is already a "
         "voter"
     )
-    return PlacementPlan(Reshape(f"cancel the move of group {group}", cancel=(group,)), (), (step,), unchanged(survey))
+    return Actions(Reshape(f"cancel the move of group {group}", cancel=(group,)), (), (step,), unchanged(survey))
 
 
-def transfer(placement: Placement, survey: Survey, group: GroupId, to_node: NodeId) -> PlacementPlan:
+def transfer(placement: Placement, survey: Survey, group: GroupId, to_node: NodeId) -> Actions:
     observed = _observed(survey, group)
     known_node(placement, to_node)
     voters = [voter for voter in observed.configuration.voters if observed.node_of(voter) == to_node]
@@ -286,9 +286,9 @@ def transfer(placement: Placement, survey: Survey, group: GroupId, to_node: Node
             hint="start it first, or choose a node that is up",
         )
     if observed.leader_node == to_node:
-        return PlacementPlan(steps=(f"nothing: node {to_node} leads group {group} in term {observed.term}",))
+        return Actions(steps=(f"nothing: node {to_node} leads group {group} in term {observed.term}",))
     step = f"group {group}: {_leader(observed)} transfers leadership to node {to_node}"
-    return PlacementPlan(None, (LeaderTransfer(group, voters[0], to_node),), (step,), (standing(observed, survey.up),))
+    return Actions(None, (LeaderTransfer(group, voters[0], to_node),), (step,), (standing(observed, survey.up),))
 
 
 # --- memory, volumes and zones
@@ -536,5 +536,5 @@ def _leader(observed: ObservedGroup) -> str:
 
 
 def unchanged(survey: Survey) -> tuple[str, ...]:
-    """Describe the quorums of all groups, for a plan that does not change them."""
+    """Describe the quorums of all groups, for actions that do not change them."""
     return tuple(standing(observed, survey.up) for _, observed in sorted(survey.groups.items()))

@@ -1,6 +1,6 @@
 """Plans the next round (batch of replica moves) of a rebalance.
 
-The client repeats its request until the plan reports `settled`, which means that nothing is left to do. Each request
+The client repeats its request until the response reports `settled`, meaning that nothing is left to do. Each request
 first simulates all remaining rounds, so a rebalance that cannot finish is rejected before it changes anything. All
 functions are pure.
 """
@@ -21,8 +21,8 @@ from paramserver.server.catalogue.placement import planning
 from paramserver.server.catalogue.placement.balance import Balance, Layout, NodeCapacity, Voters, rounds
 from paramserver.server.catalogue.placement.observations import Survey
 from paramserver.server.catalogue.placement.planning import (
+    Actions,
     LeaderTransfer,
-    PlacementPlan,
     RebalanceProgress,
     listed,
     nodes_of,
@@ -43,8 +43,8 @@ class Rebalance:
     allow_shared_zones: bool = False
 
 
-def plan(placement: Placement, survey: Survey, request: Rebalance, *, dry_run: bool = False) -> PlacementPlan:
-    """Plan the next round, or raise `Refusal`. In a dry run, the plan's `steps` describe all rounds."""
+def decide(placement: Placement, survey: Survey, request: Rebalance, *, dry_run: bool = False) -> Actions:
+    """Plan the next round, or raise `Refusal`. In a dry run, the `steps` describe all rounds."""
     placement, marked = planning.with_drains(placement, request.drain)
     hosts = planning.hosts_of(placement, survey)
     _check_nodes(placement, survey, hosts)
@@ -63,7 +63,7 @@ def plan(placement: Placement, survey: Survey, request: Rebalance, *, dry_run: b
 
     steps = [f"record that node {node.node} receives no replicas" for node in marked]
     waiting = _waiting(placement, survey)
-    now = PlacementPlan() if waiting else _round(placement, survey, ahead[0] if ahead else {})
+    now = Actions() if waiting else _round(placement, survey, ahead[0] if ahead else {})
     if not waiting and not any(copies) and len(ahead) <= 1:
         now = replace(now, transfers=_transfers(survey, hosts, layouts[-1]))
     steps += [f"group {one.group}: delete its former replica on node {one.node}" for one in now.strays]
@@ -174,7 +174,7 @@ def _waiting(placement: Placement, survey: Survey) -> str:
     return f"group {changing[0]} is electing a leader or changing its members" if changing else ""
 
 
-def _round(placement: Placement, survey: Survey, changes: Layout) -> PlacementPlan:
+def _round(placement: Placement, survey: Survey, changes: Layout) -> Actions:
     strays = planning.strays(placement, survey)
     moves, regroups = [], []
     for group, voters in sorted(changes.items()):
@@ -189,7 +189,7 @@ def _round(placement: Placement, survey: Survey, changes: Layout) -> PlacementPl
             moves.append(WantedMove(group, target, observed.at(source)[0], source, uuid, observed.next_replica))
         else:
             moves.append(WantedMove(group, target, replica_min=observed.next_replica))
-    return PlacementPlan(Reshape("", (), tuple(moves)), regroups=tuple(regroups), strays=strays)
+    return Actions(Reshape("", (), tuple(moves)), regroups=tuple(regroups), strays=strays)
 
 
 def _transfers(survey: Survey, hosts: Mapping[NodeId, NodeCapacity], final: Layout) -> tuple[LeaderTransfer, ...]:

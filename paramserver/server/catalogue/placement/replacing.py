@@ -1,6 +1,6 @@
 """Plans the replacement of a node by another node, or by the same node with a new data directory (I5 moves-end).
 
-The plan is derived from what is still missing, so a replacement can be repeated at any moment. The functions are pure.
+The actions follow from what is still missing, so a replacement can be repeated at any moment. The functions are pure.
 """
 
 from __future__ import annotations
@@ -13,17 +13,17 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.interface import GroupId, NodeId, ReplicaId
 from paramserver.server.catalogue.placement import planning
 from paramserver.server.catalogue.placement.observations import Survey
-from paramserver.server.catalogue.placement.planning import PlacementPlan
+from paramserver.server.catalogue.placement.planning import Actions
 from paramserver.server.catalogue.placement.records import Move, Placement, Reshape
 from paramserver.server.catalogue.state import NodeRecord, NodeState
 
 
-def replace_node(placement: Placement, survey: Survey, old: NodeId, new: NodeRecord) -> PlacementPlan:
+def replace_node(placement: Placement, survey: Survey, old: NodeId, new: NodeRecord) -> Actions:
     """Plan to replace node `old`. `new` is either another node, or the same node with a new data directory."""
     obsolete = [move for move in placement.moves.values() if _is_obsolete(move, survey, old, new)]
-    plan = _plan(*_after_cancelling(placement, survey, obsolete), old, new)
+    actions = _decide(*_after_cancelling(placement, survey, obsolete), old, new)
     cancelling = tuple(f"group {move.group}: cancel its earlier move to node {move.to_node}" for move in obsolete)
-    return replace(plan, steps=cancelling + plan.steps, obsolete=tuple(move.move for move in obsolete))
+    return replace(actions, steps=cancelling + actions.steps, obsolete=tuple(move.move for move in obsolete))
 
 
 def _is_obsolete(move: Move, survey: Survey, old: NodeId, new: NodeRecord) -> bool:
@@ -46,7 +46,7 @@ def _after_cancelling(placement: Placement, survey: Survey, moves: Sequence[Move
     return replace(placement, moves=others), replace(survey, groups=groups)
 
 
-def _plan(placement: Placement, survey: Survey, old: NodeId, new: NodeRecord) -> PlacementPlan:
+def _decide(placement: Placement, survey: Survey, old: NodeId, new: NodeRecord) -> Actions:
     leaving, recorded = planning.known_node(placement, old), placement.nodes.get(new.node)
     is_admitted = recorded is not None and recorded.node_uuid == new.node_uuid
     retires = old != new.node and leaving.state is not NodeState.REMOVED
@@ -93,9 +93,9 @@ def _plan(placement: Placement, survey: Survey, old: NodeId, new: NodeRecord) ->
         steps.append(f"remove node {old}")
     if not nodes and not moves:
         nothing = f"nothing: node {new.node} is already registered with its current data directory"
-        return PlacementPlan(steps=tuple(steps) or (nothing,), arithmetic=planning.unchanged(survey))
+        return Actions(steps=tuple(steps) or (nothing,), arithmetic=planning.unchanged(survey))
     why = f"replace node {old} by node {new.node}" if new.node != old else f"replace the data directory of node {old}"
-    return PlacementPlan(Reshape(why, tuple(nodes), tuple(moves)), (), tuple(steps), tuple(arithmetic))
+    return Actions(Reshape(why, tuple(nodes), tuple(moves)), (), tuple(steps), tuple(arithmetic))
 
 
 def _lost_voters(placement: Placement, survey: Survey, node: NodeRecord) -> dict[GroupId, ReplicaId]:

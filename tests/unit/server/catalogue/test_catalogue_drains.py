@@ -85,7 +85,7 @@ class Model:
     def request(self):
         node = self.requests.pop()
         try:
-            command = draining.plan(self.placement, self.survey(), [node]).reshape
+            command = draining.decide(self.placement, self.survey(), [node]).reshape
         except Refusal:
             assert self.is_tight or len(self.zones.keys() - self.leaving - self.dead - {node}) < 3
             self.counts["rejected"] += 1
@@ -103,13 +103,13 @@ class Model:
         urgent = {group for group in idle if self.is_endangered(group) and self.leaving & set(self.layout[group])}
         drained = set()
         for repair in decision.repairs:
-            for regroup in repair.plan.regroups:
+            for regroup in repair.actions.regroups:
                 self.change(regroup.observed.group, regroup.voters)
                 urgent.discard(regroup.observed.group)
                 self.counts["shrunk"] += 1
-            if repair.plan.reshape is not None:
-                self.record(repair.plan.reshape)
-                drained |= {move.group for move in repair.plan.reshape.moves if repair.kind is healing.Kind.DRAIN}
+            if repair.actions.reshape is not None:
+                self.record(repair.actions.reshape)
+                drained |= {move.group for move in repair.actions.reshape.moves if repair.kind is healing.Kind.DRAIN}
         if urgent - drained and not self.is_tight:
             assert drained <= urgent, "a safe group was moved before an endangered one"
             self.counts["urgent groups waited"] += 1
@@ -221,13 +221,13 @@ def test_a_drain_waits_for_a_lost_target_and_reports_it():
         cluster.down = {4}
         await asyncio.sleep(100)
         assert healer.lines() == [f"node 3 is draining, and healing waits: {healer.obstacles[3]}"]
-        plan, _ = await send(Rebalance((3,), drain_only=True))
-        assert not plan.progress.settled
+        actions, _ = await send(Rebalance((3,), drain_only=True))
+        assert not actions.progress.settled
         assert [one.group for one in draining.waiting_moves(*await admin.observe())] == [0, 1, 2, 3]
         cluster.down = set()
         await asyncio.sleep(10)
-        plan, _ = await send(Rebalance((3,), drain_only=True))
-        assert (plan.progress.settled, healer.lines()) == (True, [])
+        actions, _ = await send(Rebalance((3,), drain_only=True))
+        assert (actions.progress.settled, healer.lines()) == (True, [])
 
     run(cluster, admin, scenario)
     assert holders(cluster) == {1, 2, 4}
@@ -240,8 +240,8 @@ def test_a_drain_is_recorded_although_a_group_has_lost_its_majority():
     placement, survey = asyncio.run(admin.observe())
     assert survey.silent == (4,)
     survey = replace(survey, last_known={4: (4, 5, 6)})
-    plan = draining.plan(placement, survey, [4])
-    assert cluster.reshape(plan.reshape).ok
+    actions = draining.decide(placement, survey, [4])
+    assert cluster.reshape(actions.reshape).ok
     assert draining.WaitingMove(4, 4, has_leader=False) in draining.waiting_moves(cluster.placement, survey)
 
 
@@ -249,13 +249,13 @@ def test_a_node_that_only_misses_the_survey_does_not_get_a_drain_rejected():
     cluster, admin = cluster_of(3, (4,))
     cluster.down = {4}
     placement, survey = asyncio.run(admin.observe())
-    command = draining.plan(placement, replace(survey, connected={1: frozenset({2, 3, 4})}), [3]).reshape
+    command = draining.decide(placement, replace(survey, connected={1: frozenset({2, 3, 4})}), [3]).reshape
     assert (len(command.nodes), command.moves) == (1, ())
 
 
 def test_the_next_leader_continues_a_drain():
     cluster, admin = cluster_of(3, (4,), groups=12)
-    assert cluster.reshape(asyncio.run(admin.plan(DrainNode(3))).reshape).ok
+    assert cluster.reshape(asyncio.run(admin.decide(DrainNode(3))).reshape).ok
     assert len(cluster.placement.moves) == healing.DRAIN_COPIES_MAX
     run(cluster, admin, lambda *_: asyncio.sleep(10))
     assert holders(cluster) == {1, 2, 4}
@@ -264,8 +264,8 @@ def test_the_next_leader_continues_a_drain():
 def test_a_node_in_maintenance_is_the_last_resort():
     for spares, target in (((4, 5), 5), ((4,), 4)):
         cluster, admin = cluster_of(3, spares)
-        assert cluster.reshape(asyncio.run(admin.plan(DrainNode(4, leaders_only=True))).reshape).ok
-        assert {move.to_node for move in asyncio.run(admin.plan(DrainNode(3))).reshape.moves} == {target}
+        assert cluster.reshape(asyncio.run(admin.decide(DrainNode(4, leaders_only=True))).reshape).ok
+        assert {move.to_node for move in asyncio.run(admin.decide(DrainNode(3))).reshape.moves} == {target}
 
 
 def test_a_dead_spare_does_not_keep_the_metadata_group_from_shrinking():

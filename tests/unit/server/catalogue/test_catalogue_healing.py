@@ -35,7 +35,7 @@ class Situation:
 async def decided(situation):
     cluster, admin = cluster_of(situation.founders, situation.spares)
     if situation.before is not None:
-        assert cluster.reshape((await admin.plan(situation.before)).reshape).ok
+        assert cluster.reshape((await admin.decide(situation.before)).reshape).ok
     cluster.down = set(situation.dead)
     for node in situation.wiped:
         cluster.start(node, life=1)
@@ -136,6 +136,6 @@ def test_operators_replacement_supersedes_the_moves_of_healing():
         await asyncio.sleep(SHORT_DELAY_S + 15)
         assert (healer.state, healer.lines()) == ("repairing", [f"healing: {MOVES_AWAY}; moves left: 4"])
         cluster.start(5)
-        assert len((await admin.plan(ReplaceNode(3, 5, "h:5"))).obsolete) == 4
+        assert len((await admin.decide(ReplaceNode(3, 5, "h:5"))).obsolete) == 4
 
     healing_run(cluster, admin, scenario)

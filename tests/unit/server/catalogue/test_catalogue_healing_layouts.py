@@ -39,8 +39,8 @@ def after_repairs(placement, survey, absences):
     voters = {group: one.voter_nodes() for group, one in survey.groups.items()}
     held = {(group, node): node for group, nodes in voters.items() for node in nodes}
     for repair in healing.decide(placement, replace(survey, replicas=held), absences, DELAYS).repairs:
-        voters |= {one.observed.group: one.voters for one in repair.plan.regroups}
-        for move in repair.plan.reshape.moves if repair.plan.reshape else ():
+        voters |= {one.observed.group: one.voters for one in repair.actions.regroups}
+        for move in repair.actions.reshape.moves if repair.actions.reshape else ():
             voters[move.group] = (*(node for node in voters[move.group] if node != move.from_node), move.to_node)
     groups = {group: replace(one, configuration=Configuration(voters[group])) for group, one in survey.groups.items()}
     return replace(survey, groups=groups)

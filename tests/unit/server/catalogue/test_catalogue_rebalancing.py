@@ -68,9 +68,9 @@ def finish(cluster, *wanted, requests=200):
 
     async def repeat(admin, healer, change):
         for _ in range(requests):
-            plan = await request(cluster, admin, change, healer)
+            actions = await request(cluster, admin, change, healer)
             await asyncio.sleep(1)
-            if plan.progress is None or plan.progress.settled:
+            if actions.progress is None or actions.progress.settled:
                 return True
         return False
 
@@ -88,7 +88,7 @@ def rejected(cluster, wanted):
     """Check that planning the request fails and changes nothing. Return the error message and hint."""
     before = cluster.placement
     with pytest.raises(Refusal) as caught:
-        asyncio.run(administration(cluster).plan(wanted))
+        asyncio.run(administration(cluster).decide(wanted))
     assert cluster.placement == before
     return f"{caught.value.message} ({caught.value.hint})"
 
@@ -111,9 +111,9 @@ def test_one_server_grows_to_three_replicas():
 
 def test_a_dry_run_lists_the_moves_that_are_then_made():
     cluster = cluster_of(3, 6, added=(4, 5, 6))
-    plan = asyncio.run(administration(cluster).plan(Rebalance(), dry_run=True))
-    assert sum("replica" in step for step in plan.steps) == plan.progress.moves_left == 11
-    assert "node 6: holds 3 data groups, leads 1, needs 0.00 GB" in plan.progress.outcome
+    actions = asyncio.run(administration(cluster).decide(Rebalance(), dry_run=True))
+    assert sum("replica" in step for step in actions.steps) == actions.progress.moves_left == 11
+    assert "node 6: holds 3 data groups, leads 1, needs 0.00 GB" in actions.progress.outcome
     assert finish(cluster, Rebalance())
     assert cluster.placement.next_move == 12
 
@@ -162,7 +162,7 @@ def test_a_target_that_dies_is_named_and_can_be_drained():
 def test_a_dead_spare_does_not_block_a_rebalance():
     cluster = cluster_of(3, 6, added=(4, 5))
     cluster.down = {5}
-    outcome = asyncio.run(administration(cluster).plan(Rebalance(), dry_run=True)).progress.outcome
+    outcome = asyncio.run(administration(cluster).decide(Rebalance(), dry_run=True)).progress.outcome
     assert "node 5: does not respond, so it receives no replicas" in outcome
     assert finish(cluster, Rebalance())
     assert replica_counts(cluster)[4] >= 4
@@ -324,7 +324,7 @@ def test_memory_check_counts_moves_in_progress():
 def plan_with_streams(cluster, wanted, streams_max):
     capacity = StreamCapacity(Limits(streams_max=streams_max), cluster.nodes_of)
     admin = Administration(cluster.machine, cluster, cluster.mover(), b"c", capacity.check_shrinking)
-    return asyncio.run(admin.plan(wanted))
+    return asyncio.run(admin.decide(wanted))
 
 
 @pytest.mark.parametrize("wanted", [DrainNode(4), Rebalance((4,)), Rebalance((4,), True)], ids=repr)

@@ -246,9 +246,9 @@ def test_a_dead_node_is_replaced_by_another_and_removed() -> None:
 
     async def scenario() -> None:
         survey = await cluster.survey(cluster.machine.nodes.values(), cluster.machine.groups)
-        plan = replacing.replace_node(cluster.placement, survey, 3, fourth)
-        assert plan.reshape is not None
-        assert cluster.reshape(plan.reshape).ok
+        actions = replacing.replace_node(cluster.placement, survey, 3, fourth)
+        assert actions.reshape is not None
+        assert cluster.reshape(actions.reshape).ok
         await drive(cluster, lambda: cluster.placement.nodes[3].state is NodeState.REMOVED)
 
     asyncio.run(scenario())
@@ -267,9 +267,9 @@ def test_wiped_node_rejoins_with_same_id_and_new_replicas() -> None:
     async def scenario() -> None:
         survey = await cluster.survey(cluster.machine.nodes.values(), cluster.machine.groups)
         assert survey.up == {1, 2}
-        plan = replacing.replace_node(cluster.placement, survey, 3, wiped)
-        assert plan.reshape is not None
-        assert cluster.reshape(plan.reshape).ok
+        actions = replacing.replace_node(cluster.placement, survey, 3, wiped)
+        assert actions.reshape is not None
+        assert cluster.reshape(actions.reshape).ok
         await drive(cluster)
 
     asyncio.run(scenario())
@@ -316,19 +316,19 @@ def test_placement_stays_consistent_under_random_changes_and_crashes(seed: int) 
             request = rng.choice(("add", "drain", "replace", "wipe"))
             try:
                 if request == "add":
-                    plan = planning.PlacementPlan(Reshape("add", (cluster.start(first + 1 + number),)))
+                    actions = planning.Actions(Reshape("add", (cluster.start(first + 1 + number),)))
                 elif request == "drain":
-                    plan = draining.plan(cluster.placement, survey, [node])
+                    actions = draining.decide(cluster.placement, survey, [node])
                 elif request == "replace":
                     fresh = cluster.start(first + 1 + number)
                     cluster.down.add(node)
                     survey = await cluster.survey(cluster.machine.nodes.values(), cluster.machine.groups)
-                    plan = replacing.replace_node(cluster.placement, survey, node, fresh)
+                    actions = replacing.replace_node(cluster.placement, survey, node, fresh)
                 else:
                     incarnations[node] = incarnations.get(node, 0) + 1
                     fresh = cluster.start(node, incarnations[node])
                     survey = await cluster.survey(cluster.machine.nodes.values(), cluster.machine.groups)
-                    plan = replacing.replace_node(cluster.placement, survey, node, fresh)
+                    actions = replacing.replace_node(cluster.placement, survey, node, fresh)
             except Refusal as refusal:
                 if refusal.reason not in (Reason.QUORUM, Reason.CONFLICT):
                     raise
@@ -336,8 +336,8 @@ def test_placement_stays_consistent_under_random_changes_and_crashes(seed: int) 
                 if request == "wipe":
                     return  # The wiped node cannot be replaced, so the scenario ends.
                 continue
-            if plan.reshape is not None:
-                result = cluster.reshape(plan.reshape)
+            if actions.reshape is not None:
+                result = cluster.reshape(actions.reshape)
                 assert result.ok or result.reason == Reason.CONFLICT, result
             await drive(cluster)
             cluster.check()

@@ -20,7 +20,7 @@ from paramserver.worker.publish.runs.kept import Kept
 from paramserver.worker.publish.runs.manifest import Manifest, framed
 from paramserver.worker.publish.runs.reader import FileReader
 from paramserver.worker.publish.runs.storage import Storage
-from paramserver.worker.publish.runs.store import Link
+from paramserver.worker.publish.runs.store import BlockingCalls
 
 LOOP = asyncio.new_event_loop()
 
@@ -93,8 +93,8 @@ class Servers:
 class Lease:
     """Replaces `ServerStore`. The previous holder's lease has always expired."""
 
-    def __init__(self, link, name, keep):
-        self._servers, self._name, self.kept = link.client, name, link.client.kept(name)
+    def __init__(self, calls, name, keep):
+        self._servers, self._name, self.kept = calls.client, name, calls.client.kept(name)
         self.versions, self.number = self.kept.versions, self.kept.history.number if self.kept.history else 0
         self._servers.leases[name] = self
 
@@ -110,7 +110,7 @@ class Lease:
         pass
 
 
-class MockLink(Link):
+class MockLink(BlockingCalls):
     to = property(lambda self: self.client)
 
     def __init__(self, servers=None):

@@ -263,7 +263,7 @@ def test_a_url_in_a_path_object_is_rejected():
 
 def test_a_rehearsal_does_not_see_the_storage_of_the_real_run(place, monkeypatch, tmp_path):
     monkeypatch.setenv("PARAMSERVER_STORAGE", place)
-    monkeypatch.setenv(rehearsal.VARIABLE, json.dumps(rehearsal.Plan(str(tmp_path / "rehearsal"), 4, [], "")))
+    monkeypatch.setenv(rehearsal.VARIABLE, json.dumps(rehearsal.Agenda(str(tmp_path / "rehearsal"), 4, [], "")))
     assert default_storage() == normalized(tmp_path / "rehearsal/runs")
 
 

@@ -26,14 +26,14 @@ from paramserver.worker.probe import StepProbe, adapted
 
 
 class Probe(StepProbe):
-    def __init__(self, plan: rehearsal.Plan, model: str) -> None:
-        super().__init__(plan, model)
+    def __init__(self, agenda: rehearsal.Agenda, model: str) -> None:
+        super().__init__(agenda, model)
         adapted.add(model)
 
     def record(
         self, step: int, stored_step: int, epoch: int, objects: Mapping[str, Any], tensors: Mapping[str, Any]
     ) -> None:
-        self.write(step, stored_step, epoch, _digests(objects, dict(tensors), brief=self.plan.steps is None))
+        self.write(step, stored_step, epoch, _digests(objects, dict(tensors), brief=self.agenda.steps is None))
         self.delay(step)
 
 

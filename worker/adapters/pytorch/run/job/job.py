@@ -85,7 +85,7 @@ class Job:
         self.group, uploading, voting = groups.create(settings, servers, timeout)
         try:
             self.group.collect(lambda: self._connect(servers, options))
-            self._opened = opened = Opening(self.group, self._link, name, options, self._closing, copies=every is None)
+            self._opened = opened = Opening(self.group, self._calls, name, options, self._closing, copies=every is None)
         except BaseException:
             self.close()
             raise
@@ -95,7 +95,7 @@ class Job:
         self._copied = self._reached = self.first_step = self.stored.manifest.step if self.stored else 0
         self.position: Position = self.stored.manifest.position.copy() if self.stored else {}
         self.resized = self.stored is not None and len(self.stored.manifest.objects) != self.group.size
-        self._servers = len(self._link.client.nodes) if self._link.client else 0
+        self._servers = len(self._calls.client.nodes) if self._calls.client else 0
         machines = self.group.size / int(os.environ.get("LOCAL_WORLD_SIZE", self.group.size))
         self._pacer = Pacer(machines=machines) if self.destination.location else Pacer(self._servers)
         self._pacer.stores_early = not opened.copied
@@ -107,7 +107,7 @@ class Job:
         atexit.register(self.close)
 
     def _connect(self, servers: str | Sequence[str] | Client | None, options: Options) -> None:
-        self._link, places = connect(servers, options, self._timeout, self._closing)
+        self._calls, places = connect(servers, options, self._timeout, self._closing)
         # A repeated notebook cell creates a run while its variable still refers to the previous one.
         key = self.name, places
         if (old := _open.get(key)) and (old._thread is self._thread or not old._thread.is_alive()):

@@ -26,7 +26,7 @@ from paramserver.worker.environment import SERVERS, STORAGE
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs import opening, storage
 from paramserver.worker.publish.runs.reader import FileReader, RunReader
-from paramserver.worker.publish.runs.store import Link
+from paramserver.worker.publish.runs.store import BlockingCalls
 
 log = logging.getLogger("paramserver")
 
@@ -36,31 +36,38 @@ _SERVERS_FIRST_S = 2.0
 
 def connect(
     servers: str | Sequence[str] | Client | None, options: Options, timeout: float, closing: contextlib.ExitStack
-) -> tuple[Link, frozenset[str]]:
+) -> tuple[BlockingCalls, frozenset[str]]:
     """Connect to the servers, unless there is only a storage. Also return the places that identify the run."""
     if servers is None and not os.environ.get(SERVERS, "").strip():
         if (location := options.storage or os.environ.get(STORAGE) or storage.SERVERS) != storage.SERVERS:
-            return Link(None, timeout), frozenset([storage.normalized(location)])
+            return BlockingCalls(None, timeout), frozenset([storage.normalized(location)])
         cause = f"servers: none given, and {SERVERS} is not set"
         raise InvalidArgument(cause, "pass storage= or servers=, or start this with `paramserver launch`")
     connection = OptimizerClient(servers, None if timeout == TIMEOUT_S else timeout, TIMEOUT_S)
     closing.callback(connection.close)
-    return Link(connection.client, timeout), frozenset(connection.client.nodes.values())
+    return BlockingCalls(connection.client, timeout), frozenset(connection.client.nodes.values())
 
 
 class Opening:
     """Opens the newest local copy, or else the newest durable version, or else the version to start from."""
 
     def __init__(
-        self, group: TorchGroup, link: Link, name: str, options: Options, closing: contextlib.ExitStack, *, copies: bool
+        self,
+        group: TorchGroup,
+        calls: BlockingCalls,
+        name: str,
+        options: Options,
+        closing: contextlib.ExitStack,
+        *,
+        copies: bool,
     ) -> None:
-        self._group, self._link, self._name, self._closing = group, link, name, closing
+        self._group, self._calls, self._name, self._closing = group, calls, name, closing
         self._place = options.storage or os.environ.get(STORAGE) or "its storage"
         found = group.decide(lambda: self._find(options))
         self.token: str = found["job"]
         self.age_s: float = found["age_s"]
         """The age of the newest durable version."""
-        self.destination = Destination(name, link, shares := opening.shares_at(link, found["address"]))
+        self.destination = Destination(name, calls, shares := opening.shares_at(calls, found["address"]))
         if (step := found["step"]) is not None:
             self.destination.check_shared(self._watch(group), found["address"])
         self.holding = closing.enter_context(contextlib.ExitStack())
@@ -83,11 +90,11 @@ class Opening:
             group.collect(lambda: self._describe(reader, options.without if self.forked else ()))
 
     def _watch(self, group: WorkerGroup) -> Watch:
-        return Watch(group, self._name, self._place, self._link.timeout + _SERVERS_FIRST_S)
+        return Watch(group, self._name, self._place, self._calls.timeout + _SERVERS_FIRST_S)
 
     def _find(self, options: Options) -> dict[str, Any]:
-        watch, arguments = self._watch(WorkerGroup()), (self._link, self._name, options.storage, options.keep)
-        if (client := self._link.client) is not None:
+        watch, arguments = self._watch(WorkerGroup()), (self._calls, self._name, options.storage, options.keep)
+        if (client := self._calls.client) is not None:
             watch.is_excused = lambda: waits_for_opening(client)
         self._store = store = once_free(lambda: watch.decide(lambda: opening.open_store(*arguments)))
         self._closing.callback(store.close)
@@ -105,7 +112,7 @@ class Opening:
                 readers.append(read_saved(source))
             else:
                 name, _, which = source.partition("@")
-                version = opening.open_version(self._link, name, which or None, location)
+                version = opening.open_version(self._calls, name, which or None, location)
                 readers.append(self.holding.enter_context(version))
             return readers[0].manifest.step, readers[0].manifest.position.get("job")
 
@@ -118,7 +125,7 @@ class Opening:
         return readers[0]
 
     def _read(self, work: Coroutine[Any, Any, Any]) -> Any:
-        return self._watch(WorkerGroup()).decide(lambda: self._link.call(work))
+        return self._watch(WorkerGroup()).decide(lambda: self._calls.call(work))
 
     def _describe(self, reader: RunReader, without: Sequence[str]) -> None:
         self.stored = StoredState(reader, self._read, self._group.index)

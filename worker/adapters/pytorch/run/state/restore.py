@@ -31,19 +31,19 @@ class StoredState:
         self.objects: dict[str, Any] = {name: self._descriptions[key] for name, key in self._own.items()}
         """The description of each object."""
 
-    def plan(
+    def cover(
         self,
         name: str,
         templates: Mapping[str, torch.Tensor],
         device: torch.device | None,
         copied: Collection[str] = (),
-    ) -> dict[str, TensorPlan]:
+    ) -> dict[str, TensorCover]:
         """Choose the stored parts for each tensor of an object.
 
         A tensor from an accelerator that has no template goes to `device`. If that is None, all tensors are complete
         and on the CPU. The object copies the tensors at the paths `copied` into its own, so they stay on the CPU.
         """
-        plans = {}
+        covers = {}
         for path, fields in self.objects[name]["tensors"].items():
             own = StoredTensor(*fields)
             if own.sharded_dims and device is not None and path not in templates:
@@ -51,18 +51,18 @@ class StoredState:
                     f"{path!r} of {name} is a DTensor that the object does not have yet, so its mesh is unknown",
                     "create the tensor before Run",
                 )
-            plan = plans[path] = TensorPlan(own, templates.get(path), device, copied=path in copied)
-            if (own.start, own.size) != (plan.start, plan.size) and own.size != own.shape:
+            cover = covers[path] = TensorCover(own, templates.get(path), device, copied=path in copied)
+            if (own.start, own.size) != (cover.start, cover.size) and own.size != own.shape:
                 keys = [objects[name] for objects in self.manifest.objects]
                 if missing := set(keys) - self._descriptions.keys():
                     self._descriptions |= self._call(self._reader.descriptions(missing))
                 parts = distinct_parts((self._descriptions[key] for key in keys), path)
-                plan.parts = [part for part in parts if overlap(part, plan.start, plan.size)]
-        return plans
+                cover.parts = [part for part in parts if overlap(part, cover.start, cover.size)]
+        return covers
 
-    def read(self, plans: Mapping[str, Mapping[str, TensorPlan]], group: TorchGroup, relay: bool) -> dict[str, State]:
+    def read(self, covers: Mapping[str, Mapping[str, TensorCover]], group: TorchGroup, relay: bool) -> dict[str, State]:
         """Download the planned objects. With `relay`, blocks that all ranks need are downloaded only once."""
-        wanted = (part.blob for tensors in plans.values() for plan in tensors.values() for part in plan.parts)
+        wanted = (part.blob for tensors in covers.values() for cover in tensors.values() for part in cover.parts)
         blobs = Blobs(self.manifest, wanted)
         self._reader.exchange(blobs)
         if relay and self._reader.relays:
@@ -80,12 +80,12 @@ class StoredState:
         taken: set[str] = set()
 
         def tensor(name: str, path: str, _placeholder: object) -> torch.Tensor:
-            return plans[name][path].build(blobs, taken)
+            return covers[name][path].build(blobs, taken)
 
         return {
             name: State(replace_tensors(stored["state"], partial(tensor, name)), stored["facts"])
             for name, stored in self.objects.items()
-            if name in plans
+            if name in covers
         }
 
     def _relay(self, batch: Sequence[int], blobs: Blobs, group: TorchGroup) -> None:
@@ -101,7 +101,7 @@ class StoredState:
             blobs.fill(dict(zip(blocks, rows.numpy(), strict=False)))
 
 
-class TensorPlan:
+class TensorCover:
     """The region of a tensor that this rank needs, and the stored parts that cover it."""
 
     def __init__(

@@ -30,7 +30,7 @@ from paramserver.worker.adapters.pytorch.run.state.gradients import Gradients
 from paramserver.worker.adapters.pytorch.run.state.modules import ModuleState, check_kind
 from paramserver.worker.adapters.pytorch.run.state.optimizers import OptimizerState
 from paramserver.worker.adapters.pytorch.run.state.repetition import EpochOrigin, held, released
-from paramserver.worker.adapters.pytorch.run.state.restore import StoredState, TensorPlan
+from paramserver.worker.adapters.pytorch.run.state.restore import StoredState, TensorCover
 
 log = logging.getLogger("paramserver")
 
@@ -151,7 +151,7 @@ class RunState:
 
     def read(self, run: str, stored: StoredState, group: TorchGroup, relay: bool, *, accept: bool) -> None:
         """Check and download the stored state, without changing any object. Raises SpecMismatch."""
-        plans: dict[str, dict[str, TensorPlan]] = {}
+        covers: dict[str, dict[str, TensorCover]] = {}
         ranks, notes = len(stored.manifest.objects), list[str]()
         resized = ranks != group.size
         self._changes = [one for one in self._find_changes(stored.objects) if one.name in stored.objects]
@@ -164,7 +164,7 @@ class RunState:
                 raise SpecMismatch(f"run {run!r} cannot resume: {cause}", ACCEPT + evaluate * (not self.optimizers))
             notes.append(str(cause))
 
-        def plan() -> None:
+        def cover() -> None:
             for name in sorted(one for one in stored.objects.keys() ^ self.objects.keys() if not one.startswith(".")):
                 changed(f"only the {'script' if name in self.objects else 'stored run'} has the object {name!r}")
             for name in (name for name in self.objects if name in stored.objects):
@@ -187,7 +187,7 @@ class RunState:
                     check_resized(run, self.loaders[name], description["facts"], ranks)
                 if not (one.per_rank and group.index >= ranks) and not (name == GRADIENTS and resized):
                     copied = self.modules[name].parameters if name in self.modules else ()
-                    plans[name] = stored.plan(name, one.templates(description), self._device, copied)
+                    covers[name] = stored.cover(name, one.templates(description), self._device, copied)
             for change in self._changes:
                 if self._is_setting(change):  # A script may scale its rate by the number of ranks.
                     changed(change, allowed=resized or (change.name in self._plain and change.extends))
@@ -201,13 +201,13 @@ class RunState:
                     if group.leads:
                         change.report_undone(last, acceptable=last == change.before)
 
-        group.collect(plan)
+        group.collect(cover)
         self.changed = bool(notes) or self._unscheduled
         if notes and group.leads:
             log.warning("run %r continues with changes: %s", run, "; ".join(notes[:5]) + "; ..." * (len(notes) > 5))
         if resized and group.leads:
             log.warning("run %r had %d ranks, and now has %d", run, ranks, group.size)
-        self._loaded = stored.read(plans, group, relay)
+        self._loaded = stored.read(covers, group, relay)
         for name in self._plain.keys() & self._loaded.keys() & setup.keys():  # Keep the script's new entries.
             if self._plain[name].is_counters and isinstance(own := self._plain[name].get().values, dict):
                 for key in (key for key in changes.other_settings(own) if key in own and key not in setup[name]):

@@ -22,7 +22,7 @@ from paramserver.common.checksum import digest
 from paramserver.errors import CheckpointError, InvalidArgument
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.resume.nested import replace_tensors, tensors_in
-from paramserver.worker.adapters.pytorch.run.state.restore import Call, TensorPlan
+from paramserver.worker.adapters.pytorch.run.state.restore import Call, TensorCover
 from paramserver.worker.adapters.pytorch.run.state.state import RANDOM
 from paramserver.worker.checkpoint.save import Saved
 from paramserver.worker.publish.export import write_file
@@ -45,25 +45,25 @@ def _read(reader: RunReader, call: Call, names: Sequence[str]) -> dict[str, Rank
     keys = {name: [objects[name] for objects in reader.manifest.objects if name in objects] for name in names}
     found = call(reader.descriptions(key for some in keys.values() for key in some))
     objects = {name: [dict(found[key]) for key in some] for name, some in keys.items()}
-    plans: dict[object, TensorPlan] = {}
+    covers: dict[object, TensorCover] = {}
     for name, ranks in objects.items():
         joined: dict[object, list[StoredTensor]] = {}
         for one in ranks:
             # The optimizers of two pipeline stages use the same indices for different parameters.
-            stage, one["plans"] = [other for other in ranks if _fact(other, "groups") == _fact(one, "groups")], {}
+            stage, one["covers"] = [other for other in ranks if _fact(other, "groups") == _fact(one, "groups")], {}
             for path, fields in one["tensors"].items():
                 parts = [own := StoredTensor(*fields)]
                 if own.size != own.shape:
                     key = path, id(stage[0])
                     parts = joined[key] = joined.get(key) or distinct_parts(stage, path)
-                one["plans"][path] = plans.setdefault((name, path, *parts), TensorPlan(parts[0], None, None))
-                one["plans"][path].parts = parts
-    blobs = Blobs(reader.manifest, (part.blob for plan in plans.values() for part in plan.parts))
+                one["covers"][path] = covers.setdefault((name, path, *parts), TensorCover(parts[0], None, None))
+                one["covers"][path].parts = parts
+    blobs = Blobs(reader.manifest, (part.blob for cover in covers.values() for part in cover.parts))
     call(reader.fill(blobs))
     taken: set[str] = set()
-    tensors = {plan: plan.build(blobs, taken) for plan in plans.values()}
+    tensors = {cover: cover.build(blobs, taken) for cover in covers.values()}
     for one in (one for ranks in objects.values() for one in ranks):
-        one["values"] = replace_tensors(one["state"], lambda path, _, own=one["plans"]: tensors[own[path]])  # type: ignore[misc]
+        one["values"] = replace_tensors(one["state"], lambda path, _, own=one["covers"]: tensors[own[path]])  # type: ignore[misc]
     return objects
 
 

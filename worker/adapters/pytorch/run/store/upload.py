@@ -20,7 +20,7 @@ from paramserver.worker.publish.runs.history import Version
 from paramserver.worker.publish.runs.manifest import Manifest
 from paramserver.worker.publish.runs.opening import shares_at
 from paramserver.worker.publish.runs.storage import NO_CACHE
-from paramserver.worker.publish.runs.store import Link, Shares, Store
+from paramserver.worker.publish.runs.store import BlockingCalls, Shares, Store
 
 _MEASUREMENTS = {"costs": None, "pauses": None}
 
@@ -52,9 +52,9 @@ class Destination:
 
     store: Store
 
-    def __init__(self, name: str, link: Link, shares: Shares) -> None:
-        self.name, self.timeout, self._shares, self.location = name, link.timeout, shares, shares.location
-        self.place, self._link, self._writing_ranks = shares.location or "the servers", link, 0
+    def __init__(self, name: str, calls: BlockingCalls, shares: Shares) -> None:
+        self.name, self.timeout, self._shares, self.location = name, calls.timeout, shares, shares.location
+        self.place, self._calls, self._writing_ranks = shares.location or "the servers", calls, 0
         self.newest: tuple[Manifest, Any] | None = None
         """The version that this job has last stored or restored, and its path."""
         self.closed = False
@@ -70,7 +70,7 @@ class Destination:
             self._writing_ranks = watch.group.size
 
     def check_shared(self, watch: Watch, address: Any) -> None:
-        if not all(seen := watch.collect(shares_at(self._link, address).is_visible)):
+        if not all(seen := watch.collect(shares_at(self._calls, address).is_visible)):
             cause = f"rank {seen.index(False)} does not see the files that rank 0 writes to {self.location}"
             raise FailedPrecondition(cause, f'mount it on every machine, or pass a URL or "servers"; {NO_CACHE}')
 

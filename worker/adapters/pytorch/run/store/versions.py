@@ -20,7 +20,7 @@ from paramserver.worker.publish.runs import opening
 from paramserver.worker.publish.runs.history import Version
 from paramserver.worker.publish.runs.lists import default_storage
 from paramserver.worker.publish.runs.storage import normalized
-from paramserver.worker.publish.runs.store import Link
+from paramserver.worker.publish.runs.store import BlockingCalls
 from paramserver.worker.transport.retry import DefaultLimit
 from paramserver.worker.types.spec import check_name
 
@@ -62,7 +62,7 @@ class Versions:
         self._name, self._timeout, self._storage = name, timeout, None if storage is None else normalized(storage)
         alone = (self._storage or default_storage()) and servers is None and not os.environ.get(SERVERS)
         self._connection = None if alone else OptimizerClient(servers, None, timeout)
-        self._link = Link(self._connection.client if self._connection else None, timeout)
+        self._calls = BlockingCalls(self._connection.client if self._connection else None, timeout)
 
     def list(self) -> Sequence[Version]:
         """Return the kept versions. A job resumes from the last one.
@@ -71,10 +71,10 @@ class Versions:
             NotFound: The run does not exist.
         """
         with contextlib.suppress(CheckpointError, FailedPrecondition):
-            return opening.find_run(self._link, self._name, self._storage).versions
+            return opening.find_run(self._calls, self._name, self._storage).versions
         # The servers' copy of the list needs no access to the files.
-        known = () if self._storage else opening.on_servers(self._link, self._name).versions
-        return known or opening.find_run(self._link, self._name, self._storage).versions
+        known = () if self._storage else opening.on_servers(self._calls, self._name).versions
+        return known or opening.find_run(self._calls, self._name, self._storage).versions
 
     def read(self, version: int | str | None = None) -> dict[str, Any]:
         """Return each object's complete state dict under its name, and the keys `step`, `epoch` and `random`.
@@ -85,8 +85,8 @@ class Versions:
         """
         from paramserver.worker.adapters.pytorch.run.store import file
 
-        with opening.open_version(self._link, self._name, version, self._storage) as reader:
-            return {key: one for key, one in file.contents(reader, self._link.call).items() if key != file.EXTRA}
+        with opening.open_version(self._calls, self._name, version, self._storage) as reader:
+            return {key: one for key, one in file.contents(reader, self._calls.call).items() if key != file.EXTRA}
 
     def save(self, path: File, version: int | str | None = None, *, weights_only: bool = False) -> Saved:
         """Write a version for plain PyTorch, atomically.
@@ -105,8 +105,8 @@ class Versions:
         """
         from paramserver.worker.adapters.pytorch.run.store import file
 
-        with opening.open_version(self._link, self._name, version, self._storage) as reader:
-            return file.save(reader, self._link.call, Path(path).expanduser(), weights_only=weights_only)
+        with opening.open_version(self._calls, self._name, version, self._storage) as reader:
+            return file.save(reader, self._calls.call, Path(path).expanduser(), weights_only=weights_only)
 
     def load(self, path: File) -> Version:
         """Create the run from a file or directory that `save` wrote, or from a run's file in a backup.
@@ -118,7 +118,7 @@ class Versions:
         from paramserver.worker.adapters.pytorch.run.store.saved import read_saved
 
         data = read_saved(Path(path).expanduser()).to_bytes()
-        opening.write_bytes(self._link, self._name, data, None, self._storage, new=True)
+        opening.write_bytes(self._calls, self._name, data, None, self._storage, new=True)
         return self.list()[-1]
 
     def rollback(self, to: int | str) -> Version:
@@ -131,7 +131,7 @@ class Versions:
             CheckpointError: A file of the version is missing or corrupted.
             RankTaken: A job holds the run's lease on the servers.
         """
-        return once_free(lambda: opening.roll_back(self._link, self._name, to, self._storage))
+        return once_free(lambda: opening.roll_back(self._calls, self._name, to, self._storage))
 
     def remove(self, version: int | str) -> Version:
         """Delete one version of a run in files, even while its job is running or its disk is full.
@@ -143,7 +143,7 @@ class Versions:
             FailedPrecondition: The run resumes from that step, or is stored on the servers.
             CheckpointError: A file cannot be deleted.
         """
-        return opening.remove_version(self._link, self._name, version, self._storage)
+        return opening.remove_version(self._calls, self._name, version, self._storage)
 
     def delete(self, *, force: bool = False) -> None:
         """Delete the run and its files. With `force`, do so even if a job is running.
@@ -152,7 +152,7 @@ class Versions:
             FailedPrecondition: A job holds the run's lease, or this process may not open the run's storage.
             CheckpointError: The files cannot be found or deleted. With `force`, the servers then forget the run.
         """
-        opening.delete_run(self._link, self._name, self._storage, force=force)
+        opening.delete_run(self._calls, self._name, self._storage, force=force)
 
     def close(self) -> None:
         """Disconnect from the servers. This raises no error if they are unreachable."""

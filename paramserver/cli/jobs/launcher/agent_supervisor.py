@@ -24,8 +24,8 @@ from paramserver.cli.codes import CommandError
 from paramserver.cli.jobs.launcher.children import RESTARTS_MAX, shielded
 from paramserver.cli.jobs.launcher.coordinator import Coordinator
 from paramserver.cli.jobs.launcher.job import TICK_S, Job
+from paramserver.cli.jobs.launcher.job_setup import JobSetup, launch_id
 from paramserver.cli.jobs.launcher.machines import MachineRole
-from paramserver.cli.jobs.launcher.plan import JobPlan, launch_id
 from paramserver.cli.jobs.launcher.workers import READ_BYTES, how_it_ended
 from paramserver.processes.child import tied
 
@@ -33,12 +33,12 @@ RELEASE_S = 3.0
 """How long a stopping launcher waits for its agent to release the lock on this machine's node rank."""
 
 
-class AgentLink:
+class AgentSupervisor:
     """Starts the agent, handles its events and restarts it if it exits. It implements `job.ChildService`."""
 
     def __init__(
         self,
-        plan: JobPlan,
+        setup: JobSetup,
         place: MachineRole,
         watchdog_s: float | None,
         say: Callable[[str], None],
@@ -47,12 +47,12 @@ class AgentLink:
         self.coordinator: tuple[str, int, str] | None = None
         """With --restart-together: the host, port and token that the coordinator has published."""
         self._say, self._place = say, place
-        together = f" --restart-together --max-restarts {plan.max_restarts}" * (plan.run_id is not None)
-        if together and plan.restart_window_s is not None:
-            together += f" --restart-window {plan.restart_window_s:g}"
-        group = " --process-group" * (plan.master_port is not None)
+        together = f" --restart-together --max-restarts {setup.max_restarts}" * (setup.run_id is not None)
+        if together and setup.restart_window_s is not None:
+            together += f" --restart-window {setup.restart_window_s:g}"
+        group = " --process-group" * (setup.master_port is not None)
         self._settings = {
-            "servers": plan.servers.split(","),
+            "servers": setup.servers.split(","),
             "colocated": bool(place.hosts),
             "nodes": place.nodes,
             "node_rank": place.node_rank,
@@ -62,10 +62,10 @@ class AgentLink:
             "timeout_s": place.join_timeout_s,
             "awaits_opening": place.awaits_opening,
             "watchdog_s": watchdog_s,
-            "own_launch": plan.launch,
-            "command": zlib.crc32(ascii(plan.command).encode()),
+            "own_launch": setup.launch,
+            "command": zlib.crc32(ascii(setup.command).encode()),
             "ranks": 0 if together else place.nodes if group else place.nodes * place.workers,
-            "sessions": [str(plan.session_file(local)) for local in range(plan.workers)],
+            "sessions": [str(setup.session_file(local)) for local in range(setup.workers)],
             "together": bool(together),
             "coordinator": f"{coordinator.port} {coordinator.token}" if coordinator else "",
         }

@@ -14,7 +14,7 @@ def launch_id(job: object, number: int) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class JobPlan:
+class JobSetup:
     """The settings of a job on this machine.
 
     `command[0]` is looked up on PATH. Workers are numbered by their local rank, from 0 to `workers - 1`.
