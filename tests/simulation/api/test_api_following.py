@@ -196,6 +196,14 @@ def test_a_dropped_handle_is_freed_without_the_garbage_collector(client):
         gc.enable()
 
 
+def test_a_handle_that_only_reads_has_no_engine(client):
+    day(client, name := next(NAMES))
+    with client.model(name) as reader:
+        row_of(reader), reader.pull(), reader.totals(), reader.absent_ranks()
+        assert (reader.rank, reader.spec.name, reader.why()) == (None, name, "")
+    assert reader._handle._engine is None
+
+
 def test_a_table_keeps_its_dropped_handle_open(client):
     day(client, name := next(NAMES))
     table = client.model(name).tables["user"]

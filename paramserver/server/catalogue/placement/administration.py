@@ -190,7 +190,7 @@ class Administration:
                 return planning.transfer(placement, survey, group, to_node)
 
     async def carry_out(self, actions: Actions, commit: Commit) -> list[int]:
-        """Record the actions and transfer leaderships. Return the numbers of the moves that now run in the background."""
+        """Record the actions and transfer leaderships. Return the numbers of the moves that have begun."""
         if actions.obsolete:
             # A group has one move at a time, so the actions cannot be recorded yet. A retry decides again.
             self.mover.give_up(actions.obsolete, "a replacement supersedes it")
