@@ -1,7 +1,7 @@
 """Tells the launcher that a restart would fail again, in a file beside the worker's session file.
 
-The worker writes the note when a full table has failed its step, and removes it when it claims a rank again. A failure
-to write or read the note only costs a restart, so it is ignored.
+The worker writes the note when a full table has failed its step, or another job has taken over its run. It removes the
+note when it claims a rank again. A failure to write or read the note only costs a restart, so it is ignored.
 """
 
 from __future__ import annotations

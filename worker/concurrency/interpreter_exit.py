@@ -10,7 +10,6 @@ threads are about to be stopped and an exception would only print a traceback.
 from __future__ import annotations
 
 import atexit
-import ctypes
 import sys
 import threading
 import traceback
@@ -18,6 +17,7 @@ import weakref
 from collections.abc import Callable
 from typing import Protocol
 
+from paramserver.common.exit_code import set_exit_code
 from paramserver.errors import ParameterServerError
 
 _begun = False
@@ -44,21 +44,11 @@ def close_at_end(client: Closable) -> Callable[[], None]:
             try:
                 found.close()
             except ParameterServerError as error:
-                fail(error)
+                traceback.print_exception(error, limit=0)
+                set_exit_code(1)
 
     atexit.register(close)
     return lambda: atexit.unregister(close)
-
-
-def fail(error: BaseException) -> None:
-    """Print the error of an `atexit` handler, and make the process exit with code 1.
-
-    Python ignores exceptions in these handlers. Calling `os._exit` here would skip the remaining handlers and lose the
-    buffers of open files, so the C library is told to call `_exit(1)` after Python has finished.
-    """
-    traceback.print_exception(error, limit=0)
-    libc = ctypes.CDLL(None)
-    libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(1), None)
 
 
 def block_if_exiting() -> None:

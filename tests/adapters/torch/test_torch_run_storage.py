@@ -18,7 +18,8 @@ import torch
 import torch.distributed as dist
 
 from paramserver import errors
-from paramserver.cli.jobs.launcher.memory import WorkerMemory, forbids_restart
+from paramserver.cli.jobs.launcher.memory import WorkerMemory
+from paramserver.common import stop_notes
 from paramserver.lab.cluster import wait_for
 from paramserver.torch import Run, Versions
 from paramserver.worker.adapters.pytorch.run.job import groups, pacing
@@ -101,13 +102,13 @@ def test_a_start_that_takes_no_step_leaves_the_running_job_alone(tmp_path, store
 
 
 @pytest.mark.parametrize("write", [lambda run: next(run.steps(9)), lambda run: run.keep("old")], ids=["loop", "keep"])
-def test_a_job_whose_restored_version_is_outdated_writes_nothing_and_may_restart(tmp_path, memory, write):
+def test_a_job_whose_restored_version_is_outdated_writes_nothing_and_may_restart(tmp_path, stop_note, write):
     count(tmp_path, 1)
     with Run("job", storage=tmp_path, weight=torch.zeros(())) as late:
         in_another_thread(count, tmp_path, 3)
         with pytest.raises(errors.FailedPrecondition, match="since this job opened it"):
             write(late)
-    assert (count(tmp_path, 3), forbids_restart(memory.paths)) == ((3, 3), False)
+    assert (count(tmp_path, 3), stop_note()) == ((3, 3), "")
 
 
 @pytest.mark.parametrize("options", [{}, {"storage": "servers"}])
@@ -136,25 +137,40 @@ def memory(monkeypatch):
         yield one
 
 
+@pytest.fixture
+def stop_note(monkeypatch, tmp_path_factory):
+    """A function that returns why the launcher would not restart this process."""
+    session = tmp_path_factory.mktemp("launcher") / "rank0.session"
+    monkeypatch.setattr("paramserver.worker.adapters.pytorch.run.store.upload.launched_session", lambda: session)
+    return lambda: stop_notes.read([session])
+
+
 @pytest.mark.parametrize("with_servers", [False, True])
-def test_a_job_that_loses_its_run_stops_with_the_cause_and_forbids_a_restart(tmp_path, memory, request, with_servers):
+def test_a_job_that_loses_its_run_stops_with_the_cause_and_forbids_a_restart(
+    tmp_path, stop_note, request, with_servers
+):
     def after(run, step):
         if step == 3:
             run._job.wait()
-            assert not forbids_restart(memory.paths)
+            assert not stop_note()
             assert in_another_thread(count, tmp_path, 4, by=10, every=1) == (2, 2)
 
     with pytest.raises(errors.RankTaken, match="has taken over run 'job'"):
         count(
             tmp_path, 9, after=after, every=1, servers=request.getfixturevalue("one_server") if with_servers else None
         )
-    assert forbids_restart(memory.paths)
+    assert "has taken over run 'job'" in stop_note()
     assert count(tmp_path, 4) == (4, 22)
 
 
 @pytest.mark.parametrize("flags", [[], ["--restart-together"]])
 def test_the_launcher_does_not_restart_a_job_that_has_lost_its_run(one_server, flags):
-    script = """import os; open(os.environ["PARAMSERVER_MEMORY"].split(",")[0], "w").write('{"": "lost"}'); exit(1)"""
+    script = """
+from paramserver.common import stop_notes
+from paramserver.worker.environment import launched_session
+stop_notes.write(launched_session(), "another job has taken over the run")
+exit(1)
+"""
     line = [sys.executable, "-m", "paramserver", "launch", *flags, "--servers", one_server, "--max-restarts", "3"]
     done = subprocess.run([*line, "--", sys.executable, "-c", script], capture_output=True, text=True, check=False)
     assert done.returncode == 1

@@ -24,9 +24,9 @@ from typing import Any
 
 from paramserver.cli import codes
 from paramserver.cli.jobs.launcher.job_setup import JobSetup
-from paramserver.cli.jobs.launcher.memory import TAKEN_OVER, forbids_restart
 from paramserver.cli.jobs.launcher.restarts import Restarts
 from paramserver.cli.jobs.launcher.workers import READ_BYTES
+from paramserver.common import stop_notes
 
 SILENCE_S = 15
 """A machine counts as lost after its kernel has not responded for this long."""
@@ -195,7 +195,7 @@ class Coordinator:
 
     def _restart_or_end(self, code: int, cause: str, obstacle: str = "") -> None:
         """Handle a failure. `obstacle` is why the job must not restart, if the failed machine knows a reason."""
-        if obstacle := TAKEN_OVER if forbids_restart(self._setup.memory) else obstacle:
+        if obstacle := stop_notes.read(map(self._setup.session_file, range(self._setup.workers))) or obstacle:
             self._end(code, f"{cause}: {obstacle}")
         elif self._restarts.exhausted:
             self._end(code, f"{cause}: restart limit of {self._restarts.limit} reached")

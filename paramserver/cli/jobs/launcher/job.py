@@ -31,7 +31,6 @@ from typing import BinaryIO, Protocol
 from paramserver.cli.jobs.launcher import guard, standby
 from paramserver.cli.jobs.launcher.finished import ADVICE, FinishedRanks
 from paramserver.cli.jobs.launcher.job_setup import JobSetup
-from paramserver.cli.jobs.launcher.memory import TAKEN_OVER, forbids_restart
 from paramserver.cli.jobs.launcher.restarts import Restarts
 from paramserver.cli.jobs.launcher.workers import READ_BYTES, Worker, how_it_ended
 from paramserver.common import rehearsal, stop_notes
@@ -236,8 +235,6 @@ class Job:
 
     def _restart_obstacle(self) -> str:
         """Return why the job must not restart, if a worker of this machine has reported that."""
-        if forbids_restart(self._setup.memory):
-            return TAKEN_OVER
         return stop_notes.read(map(self._setup.session_file, range(self._setup.workers)))
 
     def _record_exit(self, worker: Worker, code: int) -> None:

@@ -11,15 +11,7 @@ import json
 import os
 
 SLOTS = 2
-TAKEN_OVER = "no restart, because another job has taken over the run"
 NOTE_BYTES_MAX = 1 << 16
-
-
-def forbids_restart(paths: str) -> bool:
-    """Return whether a run has left the note without a name, which means that another job has taken it over."""
-    with contextlib.suppress(OSError, ValueError), open(paths.partition(",")[0], "rb") as file:
-        return "" in json.loads(file.read(NOTE_BYTES_MAX))
-    return False
 
 
 class WorkerMemory:

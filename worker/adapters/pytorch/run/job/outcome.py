@@ -7,13 +7,14 @@ The failure therefore waits until the script has finished.
 from __future__ import annotations
 
 import atexit
-import ctypes
 import logging
 import multiprocessing
 import multiprocessing.util
 import os
 import sys
 from collections.abc import Hashable
+
+from paramserver.common.exit_code import set_exit_code
 
 log = logging.getLogger("paramserver")
 
@@ -52,8 +53,5 @@ def _end_child() -> None:
 
 @atexit.register  # This precedes the registration of any job, so it runs after the jobs have closed.
 def _end_process() -> None:
-    # An `atexit` function cannot set the exit code, and `os._exit` would lose the buffers of the script's open files.
-    # The C library calls `_exit(EXIT_CODE)` instead, after Python has shut down completely.
     if _report():
-        libc = ctypes.CDLL(None)
-        libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(EXIT_CODE), None)
+        set_exit_code(EXIT_CODE)
