@@ -13,7 +13,7 @@ import pytest
 import paramserver.torch
 from paramserver.cli import main
 from paramserver.cli.jobs import rehearse
-from paramserver.common.rehearsal import VARIABLE, Plan
+from paramserver.common.rehearsal import VARIABLE, Agenda
 from paramserver.lab.scripts.script import Recording
 from paramserver.worker import probe
 from paramserver.worker.adapters import run_identity
@@ -56,7 +56,7 @@ PORTS = {"Run": WITH_RUN, "DistributedOptimizer": ACCEPTING}
 
 
 def test_rehearsal_rejects_a_script_that_connects_to_other_servers(one_server, tmp_path, monkeypatch):
-    monkeypatch.setenv(VARIABLE, json.dumps(Plan(str(tmp_path), 4, [], "another cluster")))
+    monkeypatch.setenv(VARIABLE, json.dumps(Agenda(str(tmp_path), 4, [], "another cluster")))
     monkeypatch.setenv("PARAMSERVER_SERVERS", one_server)
     for own in (one_server, [one_server]):
         with pytest.raises(paramserver.errors.FailedPrecondition, match="own servers"):
@@ -89,7 +89,7 @@ def test_rehearsal_detects_untracked_state(one_server, monkeypatch, capsys, capl
 
     def launch(_values, _title, kills):
         directory = Path(tempfile.mkdtemp(dir=tmp_path))
-        monkeypatch.setenv(VARIABLE, json.dumps(Plan(str(directory), 100, kills, cluster)))
+        monkeypatch.setenv(VARIABLE, json.dumps(Agenda(str(directory), 100, kills, cluster)))
         monkeypatch.setattr(sys, "argv", ["train.py", "--steps", "6", "--name", directory.name])
         for attempt in range(len(kills), -1, -1):
             run_identity._openings.first.clear()

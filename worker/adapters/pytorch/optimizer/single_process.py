@@ -161,7 +161,7 @@ class SingleProcess(Participant):
             self.tracker.wait()
         loading.make_initial(self.client, self.model, self._weights, self._timeout)
         self._weights.changes.accept(parameters)
-        self.transfer.plan()
+        self.transfer.choose_next()
 
     @property
     def _own_client(self) -> Client:

@@ -58,7 +58,7 @@ def step_codec(
 
 
 class WeightTransfer:
-    """Copies received weights into the module, and plans the transfer of the next step."""
+    """Copies received weights into the module, and chooses the transfer of the next step."""
 
     def __init__(self, model: Model, weights: ModuleWeights, options: Mapping[str, Any], timeout: float | None) -> None:
         """Pull the weights and copy them into the module. `options` are the options that opened the model."""
@@ -114,9 +114,9 @@ class WeightTransfer:
     def _copy(self, untouched: set[str]) -> None:
         self._weights.copy_in(self._views, untouched)
         self.untouched = untouched | self._weights.local.keys()
-        self.plan()
+        self.choose_next()
 
-    def plan(self) -> None:
+    def choose_next(self) -> None:
         """Choose what the next step transfers."""
         self._update_codecs()
         frozen = set(filter(self._weights.changes.is_settled, self._weights.frozen()))
