@@ -72,7 +72,7 @@ class SharedFragment(Fragment):
         if "why" not in found:
             self._received = self._share.split(self._rounds.weights)
             if self._probe is not None:
-                if self._probe.plan.steps:
+                if self._probe.agenda.steps:
                     raise cannot_rehearse()
                 self._probe.write(found["round"], found["round"], 0, {})
                 self._probe.delay(found["round"])
