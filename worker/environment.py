@@ -1,4 +1,4 @@
-"""Reads the environment variables that configure a worker.
+"""Reads the environment variables that configure a worker, and reports to its launcher how it has ended.
 
 `paramserver launch` sets these variables, and any other launcher may set them too. If the caller passes servers to
 `connect()`, the variables for the servers and the session file are ignored.
@@ -6,12 +6,14 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
+from paramserver.common import stop_notes
 from paramserver.errors import InvalidArgument
 from paramserver.net import tls
 
@@ -113,6 +115,21 @@ def launched_rank(environment: Mapping[str, str] = os.environ) -> int | None:
 def launched_session(environment: Mapping[str, str] = os.environ) -> Path | None:
     """Return the session file that the launcher gave this process, or None if it has no launcher."""
     return Path(environment[SESSION]) if environment.get(LAUNCH) and environment.get(SESSION) else None
+
+
+def forbid_restart(cause: str) -> None:
+    """Tell the launcher, if there is one, not to restart this job."""
+    stop_notes.write(launched_session(), cause)
+
+
+def set_exit_code(code: int) -> None:
+    """Make the C library call `_exit(code)` after Python has shut down.
+
+    Python ignores exceptions in `atexit` handlers. Calling `os._exit` in one would skip the remaining handlers, and
+    lose the buffers of open files.
+    """
+    libc = ctypes.CDLL(None)
+    libc["__cxa_atexit"](libc["_exit"], ctypes.c_void_p(code), None)
 
 
 def launcher_session(rank: int, ranks: int, environment: Mapping[str, str] = os.environ) -> Path | None:

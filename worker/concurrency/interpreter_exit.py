@@ -17,8 +17,8 @@ import weakref
 from collections.abc import Callable
 from typing import Protocol
 
-from paramserver.common.exit_code import set_exit_code
 from paramserver.errors import ParameterServerError
+from paramserver.worker.environment import set_exit_code
 
 _begun = False
 

@@ -141,7 +141,7 @@ def memory(monkeypatch):
 def stop_note(monkeypatch, tmp_path_factory):
     """A function that returns why the launcher would not restart this process."""
     session = tmp_path_factory.mktemp("launcher") / "rank0.session"
-    monkeypatch.setattr("paramserver.worker.adapters.pytorch.run.store.upload.launched_session", lambda: session)
+    monkeypatch.setattr("paramserver.worker.environment.launched_session", lambda: session)
     return lambda: stop_notes.read([session])
 
 

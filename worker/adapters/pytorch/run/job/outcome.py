@@ -14,7 +14,7 @@ import os
 import sys
 from collections.abc import Hashable
 
-from paramserver.common.exit_code import set_exit_code
+from paramserver.worker.environment import set_exit_code
 
 log = logging.getLogger("paramserver")
 

@@ -10,11 +10,10 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, NamedTuple
 
-from paramserver.common import stop_notes
 from paramserver.errors import Closed, DeadlineExceeded, FailedPrecondition, RankTaken
 from paramserver.worker.adapters.pytorch.run.state.capture import Captured
 from paramserver.worker.adapters.pytorch.run.store.watch import STALL_S, Watch
-from paramserver.worker.environment import launched_session
+from paramserver.worker.environment import forbid_restart
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs.history import Version
 from paramserver.worker.publish.runs.manifest import Manifest
@@ -142,7 +141,7 @@ class Destination:
                 return work()
             except RankTaken as taken:
                 if self.location is not None:  # A restart would take the run back from the other job.
-                    stop_notes.write(launched_session(), taken.cause)
+                    forbid_restart(taken.cause)
                 raise
 
         return watch.decide(change)
