@@ -183,7 +183,7 @@ _COMPILED = frozenset({Codec.FP32, Codec.BF16, Codec.FP16})
 """The codecs that the C extension supports."""
 _NAN = np.frombuffer(b"\x00\x00\xc0\x7f", FLOAT)[0]
 """The only NaN that is ever stored. It is quiet and positive, and has no payload bits."""
-_ITEM_BYTES: dict[int, int] = {Codec.FP32: FLOAT.itemsize} | dict.fromkeys(SCHEMES, _SHORT.itemsize)
+_ITEM_BYTES = {Codec.FP32.value: FLOAT.itemsize, **{codec.value: _SHORT.itemsize for codec in SCHEMES}}
 
 
 # --- sizes ----------------------------------------------------------------------------------------------------------
