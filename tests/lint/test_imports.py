@@ -32,6 +32,7 @@ WRONG = {
     "PyTorch: the products": ("paramserver/worker/adapters/pytorch/common", "paramserver.worker.adapters.pytorch.run"),
     "Run: the loop": ("worker/adapters/pytorch/run/state", "paramserver.worker.adapters.pytorch.run.job.signals"),
     "server: node, services": ("paramserver/server/shard", "paramserver.server.rpc"),
+    "calls: services, reads": ("paramserver/server/reads", "paramserver.server.rpc.tables"),
     "data group: leader": ("paramserver/server/shard/machine", "paramserver.server.shard.leader.window"),
     "no import cycles": ("paramserver/server/catalogue/rounds", "paramserver.server.catalogue.leader"),
     "worker imports only itself": ("worker/bundled/data", "paramserver.server.known_answers"),
