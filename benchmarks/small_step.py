@@ -33,7 +33,7 @@ VARIANTS: dict[str, dict[str, Any]] = {
     "paramserver with three blocks in three groups": {"block_bytes": 640 << 10},
 }
 _TORCH, _SHARD = "paramserver.worker.adapters.pytorch", "paramserver.server.shard"
-_WAL, _SEND = "paramserver.consensus.storage.wal.wal:Wal", "paramserver.server.lanes.listener:PushLane._sent"
+_WAL, _SEND = "paramserver.consensus.storage.wal.wal:Wal", "paramserver.server.lanes.outbox:StreamOutbox.written"
 EVENTS = (
     ("worker", "main", "Forward and backward pass are done", "torch:Tensor.backward"),
     ("worker", "main", "Gradient is checked and copied", f"{_TORCH}.optimizer.server_update:ServerUpdate._submit"),
@@ -43,8 +43,8 @@ EVENTS = (
         "Gradient is sent",
         "paramserver.worker.transport.lane_push_client:LanePushStream._one_sent",
     ),
-    ("leader", "lane reader", "Last gradient is received", "paramserver.server.lanes.listener:PushLane._received"),
-    ("leader", "sum", "Sum and norm are computed", f"{_SHARD}.leader.open_sum:OpenSum.take"),
+    ("leader", "lane reader", "Last gradient is received", "paramserver.server.lanes.pushes:PushLane._received"),
+    ("leader", "sum", "Sum and norm are computed", f"{_SHARD}.leader.run_sum:RunSum.__call__"),
     ("leader", "event loop", "Entry is proposed", f"{_SHARD}.leader.leader:ShardLeader.propose"),
     ("leader", "log", "Entry is written", f"{_WAL}.write"),
     ("leader", "log", "Log is synced", f"{_WAL}.sync"),

@@ -1,4 +1,4 @@
-"""A leader logs the blocks of a bundle without the position that came with them."""
+"""A leader logs the blocks of an asynchronous run without the position that came with them."""
 
 import pytest
 

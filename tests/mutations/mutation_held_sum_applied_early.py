@@ -5,8 +5,6 @@ from dataclasses import replace
 import pytest
 
 from paramserver.server.shard.leader.aggregation import GradientAggregator
-from paramserver.server.shard.leader.streams import RankStream
-from paramserver.wire.frames import PushFrame
 
 NAME = "held_sum_applied_early"
 HAZARD = "34: a held sum is applied before its release (S15)"
@@ -16,9 +14,9 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    take = GradientAggregator._add_to_sum
+    admit = GradientAggregator._admit
 
-    def without_hold(self: GradientAggregator, stream: RankStream, frame: PushFrame, index: int, wants: bool) -> None:
-        take(self, stream, replace(frame, hold=False), index, wants)
+    def without_hold(self, stream, run, indexes, rules):
+        return admit(self, stream, replace(run, hold=False), indexes, rules)
 
-    monkeypatch.setattr(GradientAggregator, "_add_to_sum", without_hold)
+    monkeypatch.setattr(GradientAggregator, "_admit", without_hold)

@@ -5,7 +5,7 @@ The mutation combines both bugs, because random runs detect neither bug alone.
 
 import pytest
 
-from paramserver.server.shard.leader import aggregation
+from paramserver.server.shard.leader import admission
 from paramserver.server.shard.leader.leader import ShardLeader
 
 NAME = "judge_before_no_op"
@@ -17,4 +17,4 @@ CAUGHT_BY = [
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ShardLeader, "_has_applied_no_op", lambda self: True)
-    monkeypatch.setattr(aggregation, "NEEDS_CONFIRMED_LEADER", frozenset())
+    monkeypatch.setattr(admission, "NEEDS_CONFIRMED_LEADER", frozenset())

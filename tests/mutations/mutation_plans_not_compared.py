@@ -5,8 +5,6 @@ from dataclasses import replace
 import pytest
 
 from paramserver.server.shard.leader.aggregation import GradientAggregator
-from paramserver.server.shard.leader.streams import RankStream
-from paramserver.wire.frames import PushFrame
 
 NAME = "plans_not_compared"
 HAZARD = "37: two data groups apply one step with different hyperparameters (S14)"
@@ -16,10 +14,10 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    admit = GradientAggregator._admit_frame
+    take = GradientAggregator._take
 
-    def first_plan(self: GradientAggregator, stream: RankStream, frame: PushFrame) -> bool:
-        block_sum = self._order.sums[self._validate(frame)]
-        return admit(self, stream, frame if block_sum is None else replace(frame, plan=block_sum.plan))
+    def first_plan(self, stream, run):
+        block_sum = self._sums[self.info.index_of(run.block)]
+        return take(self, stream, run if block_sum is None else replace(run, plan=block_sum.plan))
 
-    monkeypatch.setattr(GradientAggregator, "_admit_frame", first_plan)
+    monkeypatch.setattr(GradientAggregator, "_take", first_plan)

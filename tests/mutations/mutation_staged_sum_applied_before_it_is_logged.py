@@ -13,8 +13,8 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     propose = ReleasedSums._propose
 
     def at_once(self: ReleasedSums) -> None:
-        for round_ in self._due:
-            round_.logged = True
+        for run in self._due:
+            run.logged = True
         propose(self)
 
     monkeypatch.setattr(ReleasedSums, "_propose", at_once)

@@ -12,4 +12,4 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(AsyncPushes, "_is_due", lambda self, step, clock, slowest: clock > step)
+    monkeypatch.setattr(AsyncPushes, "_is_due", lambda self, step, slowest: True)

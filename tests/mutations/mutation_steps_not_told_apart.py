@@ -5,9 +5,7 @@ from dataclasses import replace
 import pytest
 
 from paramserver.server.shard.leader.aggregation import GradientAggregator
-from paramserver.server.shard.leader.streams import RankStream
 from paramserver.server.shard.machine.machine import ShardMachine, StepOrder
-from paramserver.wire.frames import PushFrame
 
 NAME = "steps_not_told_apart"
 HAZARD = "31: a retry after a timeout applies twice"
@@ -16,16 +14,13 @@ CAUGHT_BY = [
     "tests/unit/server/shard/machine/test_shard_machine.py::test_update_logged_twice_is_applied_once",
 ]
 
-admit = GradientAggregator._admit_frame
+admit = GradientAggregator._admit
 
 
-def as_the_next(self: GradientAggregator, stream: RankStream, frame: PushFrame) -> bool:
-    index = self.info.index_of(frame.block)
-    if index is not None and frame.step < self._order.versions[index]:
-        frame = replace(frame, step=self._order.versions[index])
-    return admit(self, stream, frame)
+def as_the_next(self, stream, run, indexes, rules):
+    return admit(self, stream, replace(run, step=max(run.step, self._versions[indexes.start])), indexes, rules)
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(GradientAggregator, "_admit_frame", as_the_next)
+    monkeypatch.setattr(GradientAggregator, "_admit", as_the_next)
     monkeypatch.setattr(ShardMachine, "_step_order", lambda self, version, step: StepOrder.TAKE)

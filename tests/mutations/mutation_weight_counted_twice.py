@@ -4,7 +4,7 @@ import pytest
 
 from paramserver.numerics.codecs import Values
 from paramserver.numerics.sum_tree import weighted
-from paramserver.server.shard.leader import open_sum
+from paramserver.server.shard.leader import dense_sum
 
 NAME = "weight_counted_twice"
 HAZARD = "38: a round's mean does not use the member weights that the metadata group decided (E5)"
@@ -18,4 +18,4 @@ def install(monkeypatch: pytest.MonkeyPatch) -> None:
     def twice(values: Values, weight: int) -> Values:
         return weighted(weighted(values, weight), weight)
 
-    monkeypatch.setattr(open_sum, "weighted", twice)
+    monkeypatch.setattr(dense_sum, "weighted", twice)

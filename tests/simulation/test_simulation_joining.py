@@ -10,7 +10,7 @@ import pytest
 
 from paramserver.common.errors import Reason
 from paramserver.lab.simulation.campaign import COUNTING, ELASTIC, RECIPE, SYSTEM, TABLES, run_one
-from paramserver.server.shard.leader.aggregation import GradientAggregator
+from paramserver.server.shard.leader.admission import ModelPushes
 from paramserver.server.shard.leader.streams import StreamState
 from paramserver.worker.push.engine import Engine
 from tests.simulation.seeds import run_until
@@ -27,7 +27,7 @@ CASES = {
 def watch(monkeypatch):
     """Return a counter of what view changes do to streams whose lease did not change."""
     counts, views = Counter(), {}
-    changed, resolve = GradientAggregator.changed, Engine.resolve
+    changed, resolve = ModelPushes.changed, Engine.resolve
 
     def counting(self):
         streams = list(self.streams.values())
@@ -36,14 +36,14 @@ def watch(monkeypatch):
         for stream in streams:
             if view.lease_epochs[stream.rank] == stream.hello.lease_epoch:
                 counts["ended" if stream.state is StreamState.ENDED else "rewound" if stream.rewinding else "kept"] += 1
-        counts["sums carried over"] += sum(block_sum.carried for block_sum in self._order.sums if block_sum is not None)
+        counts["sums carried over"] += sum(block_sum.carried for block_sum in getattr(self, "_sums", ()) if block_sum)
 
     async def resolving(self, hello, rejection):
         if rejection.reason is Reason.VIEW_CHANGED:
             counts["ended"] += views[hello.model, rejection.view].lease_epochs[hello.rank] == hello.lease_epoch
         return await resolve(self, hello, rejection)
 
-    monkeypatch.setattr(GradientAggregator, "changed", counting)
+    monkeypatch.setattr(ModelPushes, "changed", counting)
     monkeypatch.setattr(Engine, "resolve", resolving)
     return counts
 

@@ -40,15 +40,15 @@ def test_frames_stay_in_order_when_the_socket_is_full(ends):
     assert [far.receive() for _ in frames] == frames
 
 
-@pytest.mark.parametrize(("size", "waiting"), [(1000, 2), (100, 10), (1, 16)])
-def test_frames_wait_for_their_owner_up_to_a_size_and_a_number(size, waiting):
+@pytest.mark.parametrize("waiting", [1, 2, 10])
+def test_only_a_limited_number_of_frames_waits_for_the_owner(waiting):
     arrived, taken = queue.SimpleQueue(), []
     callbacks = LaneCallbacks(received=lambda header, _: arrived.put(header[0] - len(taken)), ended=repr)
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        lane = LaneThreads(Lane(socket.create_connection(listener.getsockname())), callbacks, ahead=2, batch_bytes=1000)
+        lane = LaneThreads(Lane(socket.create_connection(listener.getsockname())), callbacks, ahead=waiting)
         with closing(lane), closing(Lane(listener.accept()[0])) as far:
             for number in range(1, 21):
-                far.send(bytes([number]), bytes(size))
+                far.send(bytes([number]), bytes(100))
             lane.start()
             assert [arrived.get(timeout=60) for _ in range(waiting)] == list(range(1, waiting + 1))
             for _ in range(20 - waiting):

@@ -68,7 +68,7 @@ class BlockOrder:
         size = 0
         for block_sum in sums:
             size += block_sum.reserved_bytes
-            block_sum.alive, self.sums[block_sum.index] = False, None
+            block_sum.sum.alive, self.sums[block_sum.index] = False, None
             if block_sum.run is not None:
                 block_sum.run.open_blocks -= 1
         if size:

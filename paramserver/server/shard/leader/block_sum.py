@@ -37,10 +37,7 @@ class CompleteRun:
 
 @dataclass(slots=True, eq=False)
 class BlockSum:
-    """The progress of one block's sum, from the first contribution until the leader responds.
-
-    `alive` becomes false when the sum is applied or dropped. Later results from the sum thread are then ignored.
-    """
+    """The progress of one block's sum, from the first contribution until the leader responds."""
 
     index: int
     step: int
@@ -54,7 +51,6 @@ class BlockSum:
     """Set once the sum is complete. The block then counts as proposed, even while it is held, so that the leader can
     continue with the sums of later blocks.
     """
-    alive: bool = True
     carried: bool = False
     """True if the sum was started before the last change of workers (view)."""
     reserved_bytes: int = 0

@@ -37,6 +37,7 @@ class DenseSum:
         "_last",
         "_tree",
         "absent",
+        "alive",
         "block",
         "index",
         "is_buffer",
@@ -46,6 +47,8 @@ class DenseSum:
     )
 
     def __init__(self, rules: SumRules, index: int, step: int) -> None:
+        self.alive = True
+        """The event loop clears this when the sum is applied or dropped, and then ignores its results."""
         self.index = index
         self.block = rules.info.numbers[index]
         self.step = step

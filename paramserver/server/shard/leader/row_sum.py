@@ -25,9 +25,11 @@ from paramserver.wire.table_frames import Batches, Bytes, cut, joined, pack, unp
 class RowSum:
     """Accepts one contribution from each rank, in any order. Only one thread at a time may use an instance."""
 
-    __slots__ = ("_arrived", "_encoded", "_skips", "block", "index", "missing", "received_bytes", "step")
+    __slots__ = ("_arrived", "_encoded", "_skips", "alive", "block", "index", "missing", "received_bytes", "step")
 
     def __init__(self, rules: SumRules, index: int, step: int) -> None:
+        self.alive = True
+        """The event loop clears this when the sum is applied or dropped, and then ignores its results."""
         self.index = index
         self.block = rules.info.block_at(index)
         self.step = step

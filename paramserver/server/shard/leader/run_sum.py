@@ -31,7 +31,7 @@ SumOutcome: TypeAlias = list[Summed | SumFailure] | Refusal | None
 ROW_COST = 8
 """Merging a byte of rows takes about as long as adding this many bytes of dense gradients."""
 
-_absent_of, _block_of = attrgetter("absent"), attrgetter("block")
+_absent_of, _block_of, _is_alive = attrgetter("absent"), attrgetter("block"), attrgetter("alive")
 
 
 def new_sum(rules: SumRules, index: int, step: int) -> Sum:
@@ -41,13 +41,14 @@ def new_sum(rules: SumRules, index: int, step: int) -> Sum:
 class RunSum:
     """The work that one run causes. The event loop `include`s its blocks in ascending order, and then calls it once."""
 
-    __slots__ = ("_dense", "_pieces", "_rank", "_rows", "_rules", "cost", "may_join")
+    __slots__ = ("_dense", "_pieces", "_rank", "_rows", "_rules", "_targets", "cost", "may_join")
 
     def __init__(self, rules: SumRules, rank: int) -> None:
         self._rules = rules
         self._rank = rank
         self._dense: list[tuple[DenseSum, Contribution]] = []
         self._rows: RowSum | None = None
+        self._targets: list[Sum] = []
         self._pieces: Sequence[Contribution] = ()
         self.cost = 0
         """An estimate of the work, in bytes of dense gradients."""
@@ -56,6 +57,7 @@ class RunSum:
 
     def include(self, target: Sum, block: Contribution, earlier: Sequence[Contribution]) -> None:
         """`earlier` has the pieces of the rank's rows that arrived before this run."""
+        self._targets.append(target)
         if isinstance(target, DenseSum):
             self._dense.append((target, block))
             self.cost += 4 * self._rules.info.elements[target.index]
@@ -67,6 +69,8 @@ class RunSum:
 
     def __call__(self) -> SumOutcome:
         rules, rank, rows = self._rules, self._rank, self._rows
+        if not any(map(_is_alive, self._targets)):
+            return None
         with np.errstate(all="ignore"):
             try:
                 checked = [target.checked(rules, rank, block) for target, block in self._dense]

@@ -24,9 +24,11 @@ from paramserver.server.idle_connections import IdleConnections
 from paramserver.server.lanes.listener import first_of_most
 from paramserver.server.lanes.outbox import REPLIES_MAX, StreamOutbox
 from paramserver.server.observe.counters import Counters
+from paramserver.server.observe.load import StreamLoad
 from paramserver.server.security.tokens import CALLER, Caller
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.frames import BlockFrame, BlockStatus
+from paramserver.wire.frames import BlockStatus
+from paramserver.wire.runs import BlockReply, Reply
 from tests.unit import skipping
 
 BLOCK = 4096
@@ -36,8 +38,14 @@ def weights(fill: int = 0) -> memoryview:
     return np.full(BLOCK // 4, fill, np.float32).data.cast("B")
 
 
-def applied(block: int, payload: memoryview | bytes) -> BlockFrame:
-    return BlockFrame(block=block, step=0, version=1, status=BlockStatus.APPLIED, crc=7, payload=payload)
+def applied(block: int, payload: memoryview | bytes) -> Reply:
+    return Reply(status=BlockStatus.APPLIED, block=block, version=1, blocks=[BlockReply(crc=7, payload=payload)])
+
+
+def connected(held: RetainedBuffers, sent: list[Reply], **limits: int) -> StreamOutbox:
+    outbox = StreamOutbox(held, Limits(**limits))
+    outbox.connect(sent.append, lambda: None, StreamLoad())
+    return outbox
 
 
 def test_limits_are_checked() -> None:
@@ -55,7 +63,7 @@ def test_buffer_shared_by_several_replies_is_counted_once() -> None:
     """Five streams queue the same weights. The buffer counts as one block and is released when all have written it."""
     held = RetainedBuffers(2 * BLOCK)
     shared, own = weights(1), weights(2)
-    outboxes = [StreamOutbox(held, Limits()) for _ in range(5)]
+    outboxes = [connected(held, []) for _ in range(5)]
     for outbox in outboxes:
         outbox.reply(applied(0, shared))
     assert held.bytes == BLOCK
@@ -73,14 +81,13 @@ def test_slow_reader_gets_replies_without_weights_above_its_limit() -> None:
     weights later.
     """
     held = RetainedBuffers(100 * BLOCK)
-    outbox = StreamOutbox(held, Limits(stream_replies_bytes_max=3 * BLOCK))
+    outbox = connected(held, sent := [], stream_replies_bytes_max=3 * BLOCK)
     for block in range(10):
         outbox.reply(applied(block, weights(block)))
     assert held.bytes == 3 * BLOCK
     assert outbox.bare == 7
-    seen = []
-    while (frame := outbox.next()) is not None:
-        seen.append((frame.block, len(frame.payload), frame.crc))
+    seen = [(reply.block, len(reply.blocks[0].payload), reply.blocks[0].crc) for reply in sent]
+    for _ in sent:
         outbox.written()
     assert seen == [(block, BLOCK, 7) if block < 3 else (block, 0, 0) for block in range(10)]
     assert held.bytes == 0
@@ -91,30 +98,25 @@ def test_first_queued_reply_keeps_its_weights_when_budget_is_full() -> None:
     does not.
     """
     held = RetainedBuffers(2 * BLOCK)
-    slow, quick = StreamOutbox(held, Limits()), StreamOutbox(held, Limits())
+    slow, quick = connected(held, []), connected(held, sent := [])
     for block in range(4):
         slow.reply(applied(block, weights(block)))
     quick.reply(applied(9, weights(9)))
-    frame = quick.next()
-    assert frame is not None
-    assert len(frame.payload) == BLOCK, "the first reply in a queue is about to be written"
+    assert len(sent[0].blocks[0].payload) == BLOCK, "the first reply in a queue is about to be written"
     quick.reply(applied(10, weights(10)))
-    quick.written()
-    second = quick.next()
-    assert second is not None
-    assert len(second.payload) == 0
+    assert len(sent[1].blocks[0].payload) == 0
     assert held.bytes == 2 * BLOCK
 
 
 def test_frames_are_not_read_while_many_replies_wait() -> None:
     """The outbox reports no room once REPLIES_MAX replies are queued. Writing one reply makes room again."""
-    outbox = StreamOutbox(RetainedBuffers(BLOCK), Limits())
+    outbox = connected(RetainedBuffers(BLOCK), [])
     for block in range(REPLIES_MAX):
-        assert outbox.room.is_set()
+        assert outbox.has_room
         outbox.reply(applied(block, b""))
-    assert not outbox.room.is_set()
+    assert not outbox.has_room
     outbox.written()
-    assert outbox.room.is_set()
+    assert outbox.has_room
 
 
 # --- the memory budget for pull responses

@@ -14,12 +14,13 @@ from paramserver.consensus.runtime.threads.mailbox import Mailbox
 from paramserver.net.lanes import Lane, decode_answer, decode_offer
 from paramserver.server.calls.limits import Limits
 from paramserver.server.calls.read_budget import RetainedBuffers
-from paramserver.server.lanes.listener import PushLane
 from paramserver.server.lanes.outbox import StreamOutbox
 from paramserver.server.lanes.pool import LaneThreadPool
-from paramserver.server.observe.load import Load
+from paramserver.server.lanes.pushes import PushLane
+from paramserver.server.observe.load import StreamLoad
 from paramserver.server.shard.leader.streams import Admitted
 from paramserver.wire.frames import PushFrame, PushKind, join_frame, push_header
+from paramserver.wire.runs import Run
 from tests.unit.server.lanes.lanes_helpers import connected
 
 
@@ -30,7 +31,7 @@ class Parked:
         self.held: list[Admitted] = []
         self.arrived = asyncio.Event()
 
-    def offer(self, frame: PushFrame, admitted: Admitted) -> None:
+    def offer(self, run: Run, admitted: Admitted) -> None:
         self.held.append(admitted)
         self.arrived.set()
 
@@ -44,8 +45,9 @@ def pushing(server: Lane, stream: Parked, outbox: StreamOutbox) -> PushLane:
         server,
         stream,  # type: ignore[arg-type]
         outbox,
-        Load().stream(1, 1),
-        carrier=LaneThreadPool().carrier,
+        info=None,
+        loop_bytes=0,
+        pool=LaneThreadPool(),
         post=Mailbox(asyncio.get_running_loop().call_soon_threadsafe).post,
         stalled=lambda: Refusal(Reason.INTERNAL, "stalled"),
     )
@@ -59,7 +61,7 @@ async def ended_early() -> list[str]:
     lane = pushing(server, stream, outbox)
     for block in range(20):
         client.send(push_header(PushFrame(step=0, block=block, kind=PushKind.SKIP)), b"")
-    serving = asyncio.create_task(lane.serve())
+    serving = asyncio.create_task(lane.serve(StreamLoad()))
     await stream.arrived.wait()
     outbox.end(Refusal(Reason.NOT_LEADER, "another leads"))
     await serving
@@ -98,7 +100,7 @@ def test_lane_times_out_when_buffered_replies_are_not_delivered() -> None:
     ("data", "expected_text"),
     [
         (b"GET / HTTP/1.1", "not a frame"),
-        (struct.pack("<2sHI", b"LF", 8, 3 << 20), "3145728"),
+        (struct.pack("<2sHI", b"LF", 8, 5 << 20), "5242880"),
         (struct.pack("<2sHI", b"LF", 65535, 0), "65535"),
         (struct.pack("<2sHI", b"LF", 8, 0) + b"half", "stalled within a frame"),
     ],
@@ -110,7 +112,7 @@ def test_malformed_frame_is_rejected_with_a_retryable_error(data: bytes, expecte
         client, server = connected(stall_ms=50)
         client._connection.sendall(data)
         outbox = StreamOutbox(RetainedBuffers(1 << 20), Limits())
-        await pushing(server, Parked(), outbox).serve()
+        await pushing(server, Parked(), outbox).serve(StreamLoad())
         client.close()
         return outbox.refusal
 

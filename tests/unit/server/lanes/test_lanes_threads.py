@@ -14,6 +14,8 @@ from paramserver.net.lanes import Lane, LaneBroken
 from paramserver.net.tls import certificates_of
 from paramserver.net.tls_socket import secure
 from paramserver.server.lanes.pool import DEDICATED_MAX, POLLERS, LaneThreadPool
+from paramserver.server.lanes.receiver import RunReceiver
+from paramserver.wire.runs import Contribution, Run, run_header
 from tests.unit.consensus.transport.tls_helpers import HOST, files
 from tests.unit.server.lanes.lanes_helpers import connected
 
@@ -27,9 +29,10 @@ class Served:
         self.client, server = ends
         self.frames, self.ends = queue.SimpleQueue(), queue.SimpleQueue()
         callbacks = LaneCallbacks(
-            received=lambda *frame: self.frames.put(frame), sent=lambda: None, ended=self.ends.put
+            received=lambda run, _: self.frames.put((run_header(run), run.blocks[0].payload)),
+            ended=self.ends.put,
         )
-        self.carrier = pool.carrier(server, callbacks)
+        self.carrier = pool.carrier(server, RunReceiver(server).runs(), callbacks)
         self.carrier.start()
 
     def echo(self, frames):
@@ -63,7 +66,10 @@ def serving(dedicated_max=0):
         pool.close()
 
 
-FRAMES = [(b"empty", b""), (b"", b"x"), (b"block", os.urandom(2 << 20)), (b"small", b"1234"), (b"last", b"5")]
+FRAMES = [
+    (run_header(Run(block=block, blocks=[Contribution()])), payload)
+    for block, payload in enumerate((b"", b"x", os.urandom(2 << 20), b"1234", b"5"))
+]
 
 
 def test_thread_count_is_limited_for_many_lanes():

@@ -23,6 +23,7 @@ from paramserver.server.rpc import data as data_module
 from paramserver.server.rpc.data import PULL_BLOCK_BYTES, PULL_REQUEST_BYTES, DataService
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushFrame, encode_push
+from paramserver.wire.runs import BlockReply, Reply, Run
 from tests.unit import skipping
 
 CLUSTER = b"c" * 16
@@ -33,8 +34,8 @@ def weights() -> memoryview:
     return np.zeros(BLOCK // 4, np.float32).data.cast("B")
 
 
-def applied(payload: memoryview) -> BlockFrame:
-    return BlockFrame(block=0, step=0, version=1, status=BlockStatus.APPLIED, payload=payload)
+def applied(payload: memoryview) -> Reply:
+    return Reply(status=BlockStatus.APPLIED, version=1, blocks=[BlockReply(payload=payload)])
 
 
 class Call:
@@ -84,7 +85,7 @@ class Stream:
         self.closed = False
         self._sink = sink
 
-    def offer(self, frame: PushFrame, admitted: Callable[[], None]) -> None:
+    def offer(self, run: Run, admitted: Callable[[], None]) -> None:
         admitted()
         self._sink.reply(applied(weights()))
 
@@ -102,7 +103,7 @@ class Leader:
     def open_stream(self, _: Hello, sink: Any) -> Stream:
         self.sinks.append(sink)
         self.streams.append(Stream(sink))
-        sink.reply(BlockFrame(block=0, step=0, version=0, status=BlockStatus.STREAM_OPEN))
+        sink.reply(Reply(status=BlockStatus.STREAM_OPEN))
         return self.streams[-1]
 
     open_initialization = open_stream
@@ -117,7 +118,7 @@ class Puller:
     pulls = 0
 
     async def frames(self, _: Any, __: float | None) -> AsyncGenerator[BlockFrame, None]:
-        yield applied(weights())
+        yield BlockFrame(block=0, step=0, version=1, status=BlockStatus.VALUE, payload=weights())
 
 
 class World:

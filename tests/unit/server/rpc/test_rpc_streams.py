@@ -27,6 +27,7 @@ from paramserver.wire.frames import (
     decode_block,
     encode_push,
 )
+from paramserver.wire.runs import Reply, Run
 
 CLUSTER = b"c" * 16
 
@@ -74,13 +75,13 @@ class FakeStream:
         self.held: Callable[[], None] | None = None
         self.closed = False
 
-    def offer(self, frame: PushFrame, admitted: Callable[[], None]) -> None:
+    def offer(self, run: Run, admitted: Callable[[], None]) -> None:
         if self.holding:
             self.held = admitted
             return
         admitted()
         status = BlockStatus.APPLIED
-        self.sink.reply(BlockFrame(block=frame.block, step=frame.step, version=frame.step + 1, status=status))
+        self.sink.reply(Reply(block=run.block, step=run.step, version=run.step + 1, status=status))
 
     def close(self) -> None:
         self.closed = True
@@ -95,7 +96,7 @@ class FakeLeader:
         if self.refusal is not None:
             raise self.refusal
         self.stream = FakeStream(sink)
-        sink.reply(BlockFrame(block=0, step=0, version=0, status=BlockStatus.STREAM_OPEN))
+        sink.reply(Reply(status=BlockStatus.STREAM_OPEN))
         return self.stream
 
 
@@ -212,7 +213,7 @@ def test_queued_replies_are_sent_before_the_error_status() -> None:
         await world.until(lambda: len(world.call.received) == 2)
         stream = world.leader.stream
         assert stream is not None
-        stream.sink.reply(BlockFrame(block=7, step=0, version=1, status=BlockStatus.APPLIED))
+        stream.sink.reply(Reply(block=7, step=0, version=1, status=BlockStatus.APPLIED))
         stream.sink.end(Refusal(Reason.VIEW_CHANGED, "view 2 now", view=2))
         await world.ended()
         assert world.call.received[-1].block == 7

@@ -18,7 +18,9 @@ from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics.optimizers import OptimizerSpec, sgd
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.shard.leader.leader import ShardLeader
+from paramserver.server.shard.leader.run_sum import RunSum, new_sum
 from paramserver.server.shard.leader.streams import RankStream
+from paramserver.server.shard.leader.sum_rules import SumRules
 from paramserver.server.shard.machine.commands import (
     Command,
     CreateShard,
@@ -28,6 +30,7 @@ from paramserver.server.shard.machine.commands import (
     UpdateBlock,
     encode,
 )
+from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushFrame, PushKind
@@ -395,6 +398,15 @@ def expected_weights(spec: ModelSpec, block: int, steps: int) -> Flat:
         )
         weights = out
     return weights
+
+
+def async_commands(info: ShardInfo, rank: int, frame: PushFrame) -> list[memoryview]:
+    """Return the commands that a leader logs for one block of an asynchronous push."""
+    rules, run = SumRules(info, frame.plan), as_run(frame)
+    work = RunSum(rules, rank)
+    work.include(new_sum(rules, info.index_of(frame.block), frame.step), run.blocks[0], ())
+    (summed,) = work()
+    return [command.payload for command in summed.commands()]
 
 
 def flip(values: Flat, element: int = 5, bit: int = 20) -> None:

@@ -275,7 +275,7 @@ def test_reply_weights_are_encoded_once_per_version_and_codec(codec: Codec, monk
     assert not node.thread.waiting, "apply has already encoded the weights"
     assert encoder.codecs_used == [codec]
     frames = [rank.replies.frames[0] for rank in ranks]
-    assert frames[0] is frames[1], "a shared frame is serialized only once"
+    assert ranks[0].replies.replies[0] is ranks[1].replies.replies[0], "a shared reply is serialized only once"
     assert [frame.codec for frame in frames] == [codec, codec, Codec.FP32]
     for frame in frames:
         assert bytes(frame.payload) == bytes(codecs.encode(frame.codec, node.weights(0)))

@@ -12,7 +12,6 @@ from paramserver.common.checksum import crc32c
 from paramserver.model.spec import Mode
 from paramserver.numerics.tables.batches import summed
 from paramserver.numerics.tables.keys import distinct
-from paramserver.server.shard.leader.sum_kinds import sum_of
 from paramserver.server.shard.machine.batches import BUNDLES, encode_batch
 from paramserver.server.shard.machine.commands import ReviseTables, encode
 from paramserver.server.shard.machine.machine import ShardMachine
@@ -40,10 +39,9 @@ def machine_with(*commands):
 
 def bundle(machine, rank, keys):
     """Return the commands of a rank's first push."""
-    view = kit.view_of(SPEC, epochs=tuple(int(one == rank) for one in range(SPEC.ranks)))
-    info, payload = replace(machine.shards[kit.MODEL].info, view=view), b"".join(pack([batch_of(TABLE, keys)]))
-    rows = sum_of(info, 1).alone(info, rank, PushFrame(block=1, step=0, payload=payload, crc=crc32c(payload)))
-    return encode(kit.update_command(SPEC, 0, 0, contributors=1 << rank, count=1)), rows.payload
+    info, payload = machine.shards[kit.MODEL].info, b"".join(pack([batch_of(TABLE, keys)]))
+    (rows,) = kit.async_commands(info, rank, PushFrame(block=1, step=0, payload=payload, crc=crc32c(payload)))
+    return encode(kit.update_command(SPEC, 0, 0, contributors=1 << rank, count=1)), rows
 
 
 @pytest.mark.parametrize("seed", range(12))

@@ -1,6 +1,7 @@
 """Well-behaved ranks under random schedules of faults.
 
 Leaders change, their entries are committed or lost, streams break, ranks restart in a new view, and sums are delayed.
+Each rank cuts its runs at random, also when it resends them.
 """
 
 from __future__ import annotations
@@ -21,6 +22,8 @@ from paramserver.server.shard.machine.commands import SetView
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame
 from paramserver.wire.protos import RankView
+from paramserver.wire.runs import Reply
+from tests.push_frames import as_frames, as_run
 from tests.unit.server.shard.kit import (
     MODEL,
     Log,
@@ -47,7 +50,8 @@ class Group:
         self.view = RankView(1, 0, (1,) * spec.ranks)
         self.pending: list[tuple[Any, int, Callable[[Outcome], None]]] = []
         self.unreported: dict[int, list[Applied]] = {}
-        self.nodes = [Node(self.log, number, options=LeaderOptions(window_blocks=2)) for number in range(1, NODES + 1)]
+        options, loop_bytes = LeaderOptions(window_blocks=2), rng.choice([1, 4096, 8192, 1 << 20])
+        self.nodes = [Node(self.log, number, options=options, loop_bytes=loop_bytes) for number in range(1, NODES + 1)]
         for node in self.nodes:
             node.thread.at_once = False
             node.propose = self._hold_back  # type: ignore[method-assign]
@@ -138,8 +142,11 @@ class Worker:
             self.next_block += 1
         if self.stream is None or not self.admitted or self.step >= STEPS or self.next_block >= BLOCKS:
             return
-        frame: PushFrame = Rank.frame(self, self.step, self.next_block)  # type: ignore[arg-type]
-        self.next_block += 1
+        frames: list[PushFrame] = []
+        stop = min(BLOCKS, self.next_block + self.group.rng.randint(1, BLOCKS))
+        while self.next_block < stop and self.next_block not in self.acknowledged:
+            frames.append(Rank.frame(self, self.step, self.next_block))  # type: ignore[arg-type]
+            self.next_block += 1
         self.admitted = False
         stream = self.stream
 
@@ -147,7 +154,7 @@ class Worker:
             if self.stream is stream:
                 self.admitted = True
 
-        stream.offer(frame, admit)
+        stream.offer(as_run(*frames), admit)
 
     @property
     def spec(self) -> ModelSpec:
@@ -193,8 +200,8 @@ class _Sink:
     def current(self) -> bool:
         return self.stream is None or self.worker.stream is self.stream
 
-    def reply(self, frame: BlockFrame) -> None:
-        if self.current():
+    def reply(self, reply: Reply) -> None:
+        for frame in as_frames(reply, range(BLOCKS)) if self.current() else ():
             self.worker.handle_reply(frame)
 
     def end(self, refusal: Refusal) -> None:

@@ -15,7 +15,6 @@ from paramserver.model.spec import Mode
 from paramserver.numerics.optimizers import adam
 from paramserver.numerics.tables.batches import summed
 from paramserver.numerics.tables.keys import distinct
-from paramserver.server.shard.leader.row_sum import RowSum
 from paramserver.server.shard.leader.step_metrics import StepObserver
 from paramserver.server.shard.machine.commands import PinShard, SetView
 from paramserver.server.shard.machine.machine import ShardMachine
@@ -98,10 +97,8 @@ def test_interleaved_row_pieces_of_two_ranks_are_applied_once():
 
     def pieces(rank):
         info = machine.shards[kit.MODEL].info
-        alone = replace(info, view=kit.view_of(spec, epochs=(1 - rank, rank)))
         rows = b"".join(pack([summed(table, keys, np.full((400, 4), -(10.0**rank), np.float32))]))
-        first = RowSum(alone, 1, 0).take(rank, PushFrame(block=1, payload=rows, crc=crc32c(rows))).complete()
-        return [frame.payload for frame in (first, *first.more)]
+        return kit.async_commands(info, rank, PushFrame(block=1, payload=rows, crc=crc32c(rows)))
 
     log = [piece for pair in zip(pieces(0), pieces(1), strict=True) for piece in pair]
     assert len(log) >= 4

@@ -17,8 +17,6 @@ from paramserver.model.spec import Mode
 from paramserver.numerics.optimizers import adam
 from paramserver.numerics.tables.batches import summed
 from paramserver.numerics.tables.keys import distinct
-from paramserver.server.shard.leader.plain_rows import PlainRows
-from paramserver.server.shard.leader.sum_kinds import sum_of
 from paramserver.server.shard.machine.batches import BATCH, BUNDLES, encode_batch, split_batch
 from paramserver.server.shard.machine.commands import PinShard, encode
 from paramserver.server.shard.machine.hashing import HASHED_EVERY, Coverage
@@ -62,11 +60,9 @@ def drawn_push(source, info, block, rank, step):
     payload = payload if kind is PushKind.GRADIENT else b""
     groups = tuple(replace(one, learning_rate=source.choice((0.5, 0.25))) for one in spec.param_groups)
     plan = encode_plan(StepPlan(groups))
-    alone = replace(info, view=kit.view_of(spec, epochs=tuple(int(one == rank) for one in range(RANKS))))
     frame = PushFrame(block=block, step=step, kind=kind, payload=payload, crc=crc32c(payload), plan=plan)
-    command = sum_of(info, block).alone(alone, rank, frame)
-    assert command == sum_of(info, block)(alone, block, step, plan).take(rank, frame).complete()
-    return command.payload
+    (command,) = kit.async_commands(info, rank, frame)
+    return command
 
 
 def state_of(machine):
@@ -205,7 +201,7 @@ def pushing_ranks(**frame):
 
 
 def pending_pushes(node):
-    return [len(split_batch(entry.payload)) if entry.payload[0] == BATCH else 1 for entry, _ in node.log.pending]
+    return [len(split_batch(entry.payload)) if entry.payload[0] == BUNDLES else 1 for entry, _ in node.log.pending]
 
 
 def commit(node):
@@ -232,56 +228,74 @@ def test_a_rejected_push_does_not_affect_those_that_wait_with_it():
     assert node.machine.shards[kit.MODEL].block_versions[0].clocks == (1, 1, 0, 1)
 
 
-def bundling_rank(**last):
-    """Return a leader, and a rank that has sent two blocks and a position as a bundle."""
+def rank_with_a_run(**last):
+    """Return a leader, and a rank that has sent two blocks and a position as one run."""
     node, spec = kit.started(ranks=RANKS, blocks=2, mode=Mode.ASP)
     rank = kit.Rank(node, spec)
-    rank.push(0, 0, bundled=True)
-    assert pending_pushes(node) == []
-    rank.send(replace(rank.frame(0, 1, position=b"here"), **last))
+    rank.send(rank.frame(0, 0), replace(rank.frame(0, 1, position=b"here"), **last))
     return node, rank
 
 
-def test_a_bundle_is_one_entry_and_gets_a_response_per_block():
-    node, rank = bundling_rank()
-    assert [len(split_batch(entry.payload)) for entry, _ in node.log.pending] == [3]
+@pytest.mark.parametrize(("lacking", "commands"), [((), 2), ((3,), 3)])
+def test_a_run_is_one_entry_with_its_position_and_gets_one_response(lacking, commands):
+    """While a replica lacks runs, the entry has one command per block."""
+    node, spec = kit.started(ranks=RANKS, blocks=2, mode=Mode.ASP)
+    node.leader.lacking = lambda _: lacking
+    rank = kit.Rank(node, spec)
+    rank.push_run(0, 0, 1, position=b"here")
+    assert pending_pushes(node) == [commands]
     node.settle()
-    assert rank.replies.seen == [(0, 1, "APPLIED"), (1, 1, "APPLIED")]
+    assert (len(rank.replies.replies), rank.replies.seen) == (1, [(0, 1, "APPLIED"), (1, 1, "APPLIED")])
     assert node.machine.shards[kit.MODEL].values.newest(POSITION_KEY, 0, 0).value == b"here"
     assert node.leader.sum_window.bytes == 0
 
 
 @pytest.mark.parametrize(
     "fault",
-    [{"crc": 1}, {"block": 0}, {"step": 1}, {"bundled": True}, {"position": bytes(17 << 10)}],
+    [{"crc": 1}, {"payload": b"short"}, {"kind": PushKind.RELEASE}, {"position": bytes(17 << 10)}],
     ids=lambda one: min(one),
 )
-def test_no_part_of_a_rejected_bundle_is_logged(fault):
-    node, rank = bundling_rank(**fault)
+def test_no_part_of_a_rejected_run_is_logged(fault):
+    node, rank = rank_with_a_run(**fault)
     node.settle()
     shard = node.machine.shards[kit.MODEL]
     assert rank.replies.refusal is not None
     assert (shard.highest_version, shard.values.records, node.leader.sum_window.bytes) == (0, (), 0)
 
 
-def leader_of_a_table():
+def test_a_resent_run_may_have_applied_pending_and_new_blocks():
+    node, spec = kit.started(ranks=RANKS, blocks=3, mode=Mode.ASP)
+    first = kit.Rank(node, spec)
+    first.push(0, 0)
+    node.settle()
+    first.push(0, 1)
+    again = kit.Rank(node, spec)
+    again.push_run(0, 0, 1, 2)
+    assert pending_pushes(node) == [1, 1]
+    node.settle()
+    assert again.replies.seen == [(0, 1, "DUPLICATE"), (1, 1, "APPLIED"), (2, 1, "APPLIED")]
+    assert (node.versions(), node.leader.sum_window.bytes) == ([1, 1, 1], 0)
+
+
+def leader_of_a_table(loop_bytes):
     table = paramserver.table(4, paramserver.adagrad(0.1), max_rows=30, buckets=1).named("ids")
     spec = replace(kit.model_spec(ranks=RANKS, blocks=1, mode=Mode.SSP, staleness=1), tensors=(), tables=(table,))
     create, *opening = kit.opening_commands(spec)
     log = kit.Log()
     log.add(replace(create, parts=1), *opening)
-    node = kit.Node(log)
+    node = kit.Node(log, loop_bytes=loop_bytes)
     node.lead()
     return node, [kit.Rank(node, spec, rank) for rank in range(RANKS)]
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_plain_pushes_give_the_entries_and_responses_of_ordinary_ones(seed, monkeypatch):
-    """Some pushes are repeated, ahead, corrupt or not finite, and some ranks wait for the staleness limit."""
+def test_the_loop_and_the_sum_thread_give_the_same_entries_and_responses(seed):
+    """Some pushes are repeated, corrupt or not finite, and some ranks wait for the staleness limit."""
 
-    def run():
+    def run(loop_bytes):
         source, values, sent = random.Random(seed), np.random.default_rng(seed), []
-        node, ranks = leader_of_a_table()
+        node, ranks = leader_of_a_table(loop_bytes)
+        node.thread.at_once = loop_bytes == 1
         for _ in range(60):
             rank, shard = source.choice(ranks), node.machine.shards[kit.MODEL]
             gradients = values.standard_normal((5, 4), "f") * source.choice([1] * 40 + [np.inf])
@@ -295,14 +309,10 @@ def test_plain_pushes_give_the_entries_and_responses_of_ordinary_ones(seed, monk
             sent += [bytes(entry.payload) for entry, _ in node.log.pending]
             if source.random() < 0.6:
                 node.settle()
+        assert node.versions()[0] > 0
         return sent, [rank.replies.seen for rank in ranks]
 
-    commands, command = [], PlainRows.command
-    monkeypatch.setattr(PlainRows, "command", lambda *given: commands.append(command(*given)) or commands[-1])
-    plain = run()
-    monkeypatch.setattr(PlainRows, "fits", lambda *_: False)
-    assert any(commands)
-    assert plain == run()
+    assert run(1 << 20) == run(1)
 
 
 def test_a_batch_that_a_busy_log_rejected_is_proposed_again():

@@ -14,6 +14,7 @@ from paramserver.server.shard.leader.window import SumWindow
 from paramserver.server.shard.machine.commands import OpenShard
 from paramserver.server.shard.options import LeaderOptions
 from paramserver.wire.frames import PushFrame, PushKind
+from tests.push_frames import as_run
 from tests.unit.server.shard.kit import (
     ELEMENTS,
     EPOCH,
@@ -39,7 +40,7 @@ class Uploader:
     def send(self, block: int, /, **more: Any) -> None:
         payload = memoryview(initial_values(self.spec, block).tobytes())
         fields: dict[str, Any] = {"block": block, "kind": PushKind.INITIAL, "payload": payload, "crc": crc32c(payload)}
-        self.stream.offer(PushFrame(**(fields | more)), self._admit)
+        self.stream.offer(as_run(PushFrame(**(fields | more))), self._admit)
 
     def _admit(self) -> None:
         self.admitted += 1

@@ -31,6 +31,7 @@ from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.results import Rejected, RejectReason, StatusResult, Stored
 from paramserver.server.shard.reads.blocks import BlockRead, Waiter
 from paramserver.wire.frames import NEXT_WEIGHTS_PART, BlockStatus, PushFrame, PushKind, decode_push, encode_push
+from tests.push_frames import as_run
 from tests.unit.server.shard.kit import (
     EPOCH,
     MODEL,
@@ -259,11 +260,11 @@ def test_leader_stores_uploaded_checkpoint_parts() -> None:
             crc=crc32c(payload),
         )
         assert decode_push(encode_push(frame)) == frame
-        stream.offer(frame, lambda: None)
+        stream.offer(as_run(frame), lambda: None)
         node.settle()
     assert [frame.status for frame in replies.frames] == [BlockStatus.STORED] * 6
     bad = PushFrame(block=0, kind=PushKind.INITIAL, part=2, payload=payload, crc=crc32c(payload))
-    stream.offer(bad, lambda: None)
+    stream.offer(as_run(bad), lambda: None)
     assert replies.refusal is not None
     assert (replies.refusal.reason, replies.refusal.field) == (Reason.INVALID, "part")
 
