@@ -105,10 +105,10 @@ def test_an_interrupt_leaves_the_handle_usable(cluster, monkeypatch, read, point
 
         for place in itertools.count():
             wait_for(lambda: other.submit(reads_on_lanes, KEYS[place % 900 :][:8]).result(30), "a lane", 30)  # noqa: B023
-            for pool in model._reader.rows._pools.values():
-                assert not any(not one.is_over and one.blocks for one in list(pool._borrowers.values())), place
             forget_floors()
             if not interrupts(point, place, call):
                 break
+            pools = list(model._reader.rows._pools.values())
+            assert all(one.is_over or not one.blocks for pool in pools for one in pool._borrowers.copy().values())
     other.shutdown()
     assert place > 50

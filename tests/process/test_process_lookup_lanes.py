@@ -1,6 +1,7 @@
 """Lookups on prepared connections, against real servers."""
 
 import asyncio
+import math
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 
@@ -260,9 +261,9 @@ def test_a_reader_leaves_a_paused_server_and_sees_the_newest_rows(cluster, clien
 
 
 def test_a_blocking_lookup_leaves_a_frozen_witness(cluster, client, sent, monkeypatch):
-    """The server that reads the rows responds, but its witness is frozen. No further request may go to the witness."""
+    """The server that reads the rows responds, but its witness is frozen. The client must avoid the witness."""
     ids, frozen, waits = trained(client, "witness"), [], []
-    receive = LaneConnection.receive
+    receive, watch, avoided = LaneConnection.receive, client._replicas.watch, []
 
     def noted(connection, waiter):
         if waiter.address:  # Otherwise, the pool is reading a late response.
@@ -275,17 +276,19 @@ def test_a_blocking_lookup_leaves_a_frozen_witness(cluster, client, sent, monkey
     def blocks_with_a_witness():
         waits.clear()
         ids.lookup(FEW_KEYS)
-        return [blocks for _, blocks in waits] == [True, True]
+        choices = list(ids._tables._model.reader.rows._choices.values())
+        return [blocks for _, blocks in waits] == [True, True] and all(math.isinf(one.until_s) for one in choices)
 
     monkeypatch.setattr(LaneConnection, "receive", noted)
     wait_for(blocks_with_a_witness, "a blocking lookup with a witness", 60)
     (node,) = (node for node, address in cluster.addresses.items() if address == waits[1][0])
     frozen.append(cluster.addresses[node])
     waits.clear()
+    monkeypatch.setattr(client._replicas, "watch", lambda *given: avoided.append(given[0]) or watch(*given))
     cluster.pause(node)
     try:
         for _ in range(3):
             np.testing.assert_array_equal(ids.lookup(FEW_KEYS), -1)
-        assert client._replicas.silent_s(frozen[0]) > 0
+        assert avoided[:1] == frozen
     finally:
         cluster.resume(node)
