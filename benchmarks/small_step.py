@@ -48,7 +48,7 @@ EVENTS = (
     ("leader", "event loop", "Entry is proposed", f"{_SHARD}.leader.leader:ShardLeader.propose"),
     ("leader", "log", "Entry is written", f"{_WAL}.write"),
     ("leader", "log", "Log is synced", f"{_WAL}.sync"),
-    ("follower", "reader", "Entry is received", "paramserver.consensus.transport.sockets.reader:FrameParser._decode"),
+    ("follower", "reader", "Entry is received", "paramserver.consensus.transport.messages._decode_entries"),
     ("follower", "log", "Entry is written", f"{_WAL}.write"),
     ("follower", "log", "Log is synced", f"{_WAL}.sync"),
     ("leader", "apply", "Entry is committed and applied", f"{_SHARD}.machine.machine:ShardMachine._update"),
