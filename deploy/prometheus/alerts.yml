@@ -105,15 +105,28 @@ groups:
         annotations:
           summary: The event loop of {{ $labels.instance }} lags
           description: Lag near the election timeout (300 ms) causes unnecessary elections. Give the server more cores.
+      # A stream's workers make no steps while it is quiet, so the next alert covers those models.
       - alert: ParamserverTrainingStands
         expr: >-
           sum by (job, model) (paramserver_model_push_streams{mode!="rounds"}) > 0
           and max by (job, model) (rate(paramserver_model_steps_total[5m])) == 0
+          unless max by (job, model) (paramserver_stream_skipped_batches_total)
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: Model {{ $labels.model }} has workers but has made no step for ten minutes
           description: "`paramserver_rank_last_total` and `paramserver status` show which rank it is waiting for."
+      - alert: ParamserverStreamStalled
+        expr: >-
+          count by (job, model) (
+            max by (job, model, partition) (paramserver_stream_lag) > 0
+            and max by (job, model, partition) (changes(paramserver_stream_offset[10m])) == 0
+          )
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Model {{ $labels.model }} has a backlog in {{ $value }} partitions that do not advance
+          description: Check that every rank has a running worker. `paramserver model show` lists the partitions.
       - alert: ParamserverRunStale
         expr: >-
           time() - max by (job, model) (paramserver_run_version_timestamp_seconds) > 3600

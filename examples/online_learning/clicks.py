@@ -24,6 +24,8 @@ import paramserver
 
 PARTITIONS = 4
 FIELDS = ("site", "ad", "hour")
+SKIPS_MAX = 3
+"""A worker skips this many malformed batches, and one more per hundred batches. More suggest another format."""
 
 
 def keys_of(events):
@@ -50,7 +52,8 @@ def train(arguments):
     changes = [paramserver.Change(name=f"l1={arguments.l1}"), paramserver.Change(ranks=ranks)]
     with paramserver.connect() as client:
         model = client.model("clicks", tables=tables, mode=paramserver.asp(), rank=rank, ranks=ranks, change=changes)
-        for batch in model.stream(paramserver.FileSource(arguments.stream, "*.jsonl"), follow=arguments.follow):
+        source, skipped = paramserver.FileSource(arguments.stream, "*.jsonl"), 0
+        for number, batch in enumerate(model.stream(source, follow=arguments.follow)):
             try:
                 events = [json.loads(line) for line in batch]
                 keys, clicked = keys_of(events), np.array([event["clicked"] for event in events], np.float32)
@@ -58,6 +61,8 @@ def train(arguments):
                 gradients = np.broadcast_to(errors[:, None, None], (*keys.shape, 1))
                 model.push(rows={"weights": (keys, gradients), "seen": (keys[:, 1], np.full((len(keys), 1), -1.0))})
             except (ValueError, KeyError, TypeError, paramserver.errors.NonFinite) as error:
+                if (skipped := skipped + 1) > SKIPS_MAX + number // 100:
+                    raise
                 batch.skip(error)
         print(f"reached the end of the stream at step {model.step}")
 
@@ -78,7 +83,7 @@ def produce(arguments):
 def check(arguments):
     """Compare each site's number of events in the stream with its row in the table `seen`."""
     lines = (line for path in arguments.stream.glob("*.jsonl") for line in path.read_text().splitlines())
-    expected = Counter(f"site={json.loads(line)['site']}" for line in lines)
+    expected = Counter(f"site={json.loads(line)['site']}" for line in lines if line.strip())
     with paramserver.connect() as client:
         model = client.model("clicks")
         seen, totals = model.tables["seen"].lookup(paramserver.hash_keys(list(expected)))[:, 0], model.totals()

@@ -20,6 +20,8 @@ import paramserver.torch
 FIELDS = ("site", "ad", "hour")
 WIDTH = 8
 REPORT_EVENTS = 10_000
+SKIPS_MAX = 3
+"""A worker skips this many malformed batches, and one more per hundred batches. More suggest another format."""
 
 
 class DeepFM(nn.Module):
@@ -45,13 +47,13 @@ def tensors_of(batch):
 
 
 def train(source, follow):
-    net, total, count = DeepFM(), 0.0, 0
+    net, total, count, skipped = DeepFM(), 0.0, 0, 0
     adagrad = torch.optim.Adagrad(net.parameters(), lr=0.05)
     resize = paramserver.Change(ranks=int(os.environ.get("WORLD_SIZE", 1)))
     with paramserver.torch.DistributedOptimizer(
         adagrad, net, name="deepfm", mode=paramserver.asp(), change=resize
     ) as optimizer:
-        for batch in optimizer.model.stream(source, follow=follow):
+        for number, batch in enumerate(optimizer.model.stream(source, follow=follow)):
             try:
                 keys, clicked = tensors_of(batch)
                 optimizer.zero_grad()
@@ -59,6 +61,8 @@ def train(source, follow):
                 loss.backward()
                 optimizer.step()
             except (ValueError, KeyError, TypeError, paramserver.errors.NonFinite) as error:
+                if (skipped := skipped + 1) > SKIPS_MAX + number // 100:
+                    raise
                 batch.skip(error)
                 continue
             total, count = total + loss.item() * len(batch), count + len(batch)

@@ -1,12 +1,14 @@
 """The offsets that `Model.stream` stores as the position of each push (S28 partitions).
 
-A rank's position never drops a partition or lowers an offset. The offset of a partition is therefore the highest one in
-any position, whichever ranks have read it. Workers, `paramserver model show` and the metrics all use this rule.
+A rank's position never lowers an offset, and drops only a file whose offset is in a ledger (`known_files.py`). The
+offset of a partition is therefore the highest one in any position or ledger, whichever ranks have read it.
+`paramserver model show` and the metrics report the partitions that the positions have.
 """
 
 from __future__ import annotations
 
 import json
+import zlib
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
@@ -19,6 +21,8 @@ _LENGTH_BYTES = 4
 
 Partition: TypeAlias = int | str
 Offsets: TypeAlias = Mapping[Partition, int]
+Mark: TypeAlias = tuple[int, str]
+"""An offset, and a digest of the data there. A source checks it before it continues a partition."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -37,8 +41,16 @@ class Progress:
     """Where the batch of this push starts, in each partition that it advances."""
     events: int | None = None
     """The number of events that this push trains on, which is 0 if it skips its batch."""
+    kind: str = ""
+    """The kind of the source. Positions of format 1, which release 0.12.0 wrote, lack this and the following fields."""
+    identity: str = ""
+    """What distinguishes the source from others of its kind and name, such as a topic's ID, if that is known."""
+    marks: Mapping[Partition, Mark] = field(default_factory=dict)
+    ranks: int = 0
+    """The number of ranks that the model had."""
 
     def as_position(self) -> dict[str, Any]:
+        added = {"kind": self.kind, "identity": self.identity, "marks": dict(self.marks), "ranks": self.ranks}
         return {
             "stream": self.source,
             "offsets": dict(self.offsets),
@@ -46,10 +58,19 @@ class Progress:
             "skipped": self.skipped,
             "starts": dict(self.starts),
             "events": self.events,
+            **(added if self.kind else {}),
         }
 
     def lag(self, partition: Partition) -> int:
         return max(0, self.ends.get(partition, 0) - self.offsets[partition])
+
+
+_FORMATS = (Progress().as_position().keys(), Progress(kind="any").as_position().keys())
+
+
+def owner(partition: Partition, ranks: int) -> int:
+    """Return the rank that reads a partition. All releases must agree on this."""
+    return (zlib.crc32(partition.encode(errors="surrogateescape")) if isinstance(partition, str) else partition) % ranks
 
 
 def progress_in(position: object) -> Progress | None:
@@ -58,10 +79,11 @@ def progress_in(position: object) -> Progress | None:
         return None
     if all(type(key) is int and _is_count(value) for key, value in position.items()):
         return Progress(offsets=position)
-    if position.keys() != Progress().as_position().keys():
+    if position.keys() not in _FORMATS:
         return None
     fields = {key: value for key, value in position.items() if key != "stream"}
-    well_typed = isinstance(position["stream"], str) and _is_count(position["skipped"])
+    are_texts = all(isinstance(position.get(key, ""), str) for key in ("stream", "kind", "identity"))
+    well_typed = are_texts and _is_count(position["skipped"]) and _are_marks(position.get("marks", {}))
     if not well_typed or not all(_are_offsets(position[key]) for key in ("offsets", "ends", "starts")):
         return None
     return Progress(source=position["stream"], **fields)
@@ -69,6 +91,12 @@ def progress_in(position: object) -> Progress | None:
 
 def _are_offsets(value: object) -> bool:
     return isinstance(value, dict) and all(map(_is_count, value.values()))
+
+
+def _are_marks(value: object) -> bool:
+    return isinstance(value, dict) and all(
+        type(one) is tuple and [*map(type, one)] == [int, str] for one in value.values()
+    )
 
 
 def _is_count(value: object) -> bool:
@@ -95,9 +123,27 @@ def total(records: Iterable[Record], steps: Sequence[int]) -> Progress:
     return merged(applied_in(one, steps) for one in records if one.key in (POSITION_KEY, OFFSETS_KEY))
 
 
+def claimed(records: Iterable[Record]) -> Progress:
+    """Return the offsets from which new batches start.
+
+    They include interrupted batches, because the rank that began such a batch completes it, even if a change of the
+    number of ranks has given the partition to another rank.
+    """
+    return merged(positions_in(records))
+
+
+def positions_in(records: Iterable[Record]) -> list[Progress]:
+    pairs = (before_and_after(one) for one in records if one.key in (POSITION_KEY, OFFSETS_KEY))
+    return [one for pair in pairs for one in pair if one is not None]
+
+
 def merged(parts: Iterable[Progress | None]) -> Progress:
     known = [one for one in parts if one is not None]
+    marks = sorted((pair for one in known for pair in one.marks.items()), key=lambda pair: pair[1])
     return Progress(
+        kind=max((one.kind for one in known), default=""),
+        identity=max((one.identity for one in known), default=""),
+        marks=dict(marks),
         source=max((one.source for one in known), default=""),
         offsets=highest(one.offsets for one in known),
         ends=highest(one.ends for one in known),

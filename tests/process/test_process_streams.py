@@ -2,7 +2,11 @@
 
 import asyncio
 import json
+import runpy
 import urllib.request
+from itertools import count
+from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -43,6 +47,47 @@ def test_the_asyncio_client_counts_a_kafka_topic_across_a_break_and_a_cancellati
         asyncio.run(train(paramserver.KafkaSource(kafka.brokers, "clicks", config={"log_level": 0})))
     with paramserver.connect(cluster.endpoints, timeout=100) as client:
         assert miscounted(client, MemorySource(30), "awaited") == []
+
+
+def test_a_job_passes_through_the_loss_of_each_of_three_brokers(cluster):
+    """One loop runs throughout. While a partition has no leader, the events of the two others still arrive."""
+    numbers = count()
+    with MockKafka(3) as kafka, paramserver.connect(cluster.endpoints, timeout=100) as client:
+        kafka.create("clicks", 3)
+        for partition in range(3):
+            kafka.lead("clicks", partition, partition + 1)
+        model = counter(client, name="failovers")
+        source = paramserver.KafkaSource(kafka.brokers, "clicks", config={"log_level": 0}, timeout=60)
+        batches = model.stream(source)
+
+        def append_and_train(partitions):
+            for partition in partitions:
+                kafka.append("clicks", partition, [b"%d" % next(numbers) for _ in range(5)])
+            missing = 5 * len(partitions)
+            while missing:
+                push(model, list(map(int, batch := next(batches)))).result()
+                missing -= len(batch)
+
+        append_and_train([0, 1, 2])
+        for partition, broker in enumerate((1, 2, 3)):
+            kafka.control(successor := broker % 3 + 1)
+            kafka.stop(broker)
+            append_and_train([one for one in range(3) if one != partition])
+            kafka.lead("clicks", partition, successor)
+            append_and_train([partition])
+            kafka.start(broker)
+            kafka.lead("clicks", partition, broker)
+        batches.close()
+        assert miscounted(client, MemorySource(next(numbers)), "failovers") == []
+
+
+def test_the_example_stops_at_a_stream_of_malformed_events(cluster, tmp_path, monkeypatch, caplog):
+    monkeypatch.setenv("PARAMSERVER_SERVERS", cluster.endpoints)
+    (tmp_path / "0.jsonl").write_text("site,ad,hour,clicked\n" * 5000)
+    example = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "online_learning" / "clicks.py"))
+    with pytest.raises(json.JSONDecodeError):
+        example["train"](SimpleNamespace(stream=tmp_path, l1=1.0, follow=False))
+    assert caplog.text.count("skips the batch") == example["SKIPS_MAX"]
 
 
 @pytest.mark.parametrize("mode", ["asp", "bsp"])

@@ -421,12 +421,14 @@ class Model:
         max_wait: float = 0.1,
         follow: bool = True,
         skip_expired: bool = False,
+        start: Literal["earliest", "latest"] = "earliest",
     ) -> AsyncIterator[Batch]:
         """Iterate over the batches of a stream with `async for`, and await one push per batch.
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.stream`][].
         """
-        return AsyncBatches(StreamLoop(self._handle, self._steps, source, batch_size, max_wait, follow, skip_expired))
+        loop = StreamLoop(self._handle, self._steps, source, batch_size, max_wait, follow, skip_expired, start)
+        return AsyncBatches(loop)
 
     @property
     def groups(self) -> tuple[int, ...]:

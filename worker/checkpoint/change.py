@@ -43,6 +43,8 @@ class Change:
         name: Identifies the change in place of its other arguments. To repeat a change, give it a new name.
         ranks: The new number of ranks of a model that is not elastic. Without `name`, it applies whenever the model has
             another number, so `Change(ranks=world_size)` can stay in the script.
+        reset_offsets: Whether the model forgets its stream's source and offsets, so that it can read another source, or
+            the same one again. Only `name` may accompany it.
     """
 
     rename: Mapping[str, str] = field(default_factory=dict)
@@ -50,6 +52,7 @@ class Change:
     fresh: Collection[str] = ()
     name: str = ""
     ranks: int | None = None
+    reset_offsets: bool = False
 
     def __post_init__(self) -> None:
         if isinstance(self.remove, str) or isinstance(self.fresh, str) or not isinstance(self.rename, Mapping):
@@ -59,12 +62,18 @@ class Change:
             raise InvalidArgument(repr(self), "expected every name to be a string")
         if self.ranks is not None and (type(self.ranks) is not int or self.ranks < 1):
             raise InvalidArgument(repr(self), "expected ranks to be a positive integer")
+        if self.reset_offsets and (self.rename or self.remove or self.fresh or self.ranks):
+            raise InvalidArgument(repr(self), "pass a list in which reset_offsets=True is a separate Change")
 
 
 class _Resize(Declared):
     """A change with `ranks`. The model records it like any named change, in the format that release 0.7.0 reads."""
 
     ranks: int
+
+
+class _Reset(Declared):
+    """A change with `reset_offsets`. The model records it as a named change, which every release reads."""
 
 
 def declared(given: Change | Sequence[Change] | None) -> tuple[Declared, ...]:
@@ -79,6 +88,8 @@ def declared(given: Change | Sequence[Change] | None) -> tuple[Declared, ...]:
         if one.ranks:
             own = _Resize(one.name or f"{one.ranks} ranks", *own[1:])
             own.ranks = one.ranks
+        if one.reset_offsets:
+            own = _Reset(f"reset offsets: {one.name}" if one.name else "reset offsets")
         if any(own) and (own.name or own) in found:
             raise InvalidArgument(f"change: {own} is listed twice", "give the later one its own name=")
         found[own.name or own] = own
@@ -266,6 +277,10 @@ class Plan:
         return any(isinstance(one, _Resize) for one in self.entry.changes)
 
     @property
+    def resets_offsets(self) -> bool:
+        return any(isinstance(one, _Reset) for one in self.entry.changes)
+
+    @property
     def edits(self) -> bool:
         """Whether the plan changes more than the number of ranks."""
         return any(self.entry[2:-1]) or any(not one.startswith("ranks=") for one in self.entry.settings)
@@ -395,6 +410,8 @@ class Plan:
             for name, source in sources.items()
             for key, (was, now) in _retuned(self._old[source].spec, self._new[name].spec).items()
         )
+        offsets = ["offsets=none"] * any(isinstance(one, _Reset) for one in changes)
+        ranks = [f"ranks={self.spec.ranks}"] * (self.spec.ranks != self._found.ranks)
         return Entry(
             0,
             tuple(changes),
@@ -402,5 +419,5 @@ class Plan:
             tuple((source, name) for name, source in sources.items() if name != source),
             (*(one for one in self._old if one not in sources.values()), *(one for one in had if one not in shapes)),
             tuple(one for one in shapes if one in had and one not in self.kept),
-            (*settings, *hyperparameters, *[f"ranks={self.spec.ranks}"] * (self.spec.ranks != self._found.ranks)),
+            (*settings, *hyperparameters, *offsets, *ranks),
         )

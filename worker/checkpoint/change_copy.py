@@ -27,6 +27,9 @@ from paramserver.numerics.tables.keys import member_numbers
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, float32
+from paramserver.wire.known_files import FILES_KEY
+from paramserver.wire.offsets import OFFSETS_KEY
+from paramserver.wire.records import POSITION_KEY
 from paramserver.worker.checkpoint import resize
 from paramserver.worker.checkpoint.change import Plan, warn_not_reset
 from paramserver.worker.checkpoint.contents import Checkpoint, check_new_weights, padded, per_tensor_in
@@ -48,6 +51,8 @@ log = logging.getLogger("paramserver")
 
 def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
     """Return the changed checkpoint. `initial` has the values of new and reset tensors."""
+    if plan.resets_offsets:
+        saved = _without_offsets(saved)
     if saved.spec.mode.asynchronous and plan.sets_ranks:
         if plan.spec.ranks != saved.spec.ranks:
             saved = resize.asynchronous(saved, plan.spec.ranks)
@@ -95,6 +100,14 @@ def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
         tables=tables,
         part_clocks=(ticks,) if ticks and tables else (),
     )
+
+
+def _without_offsets(saved: Checkpoint) -> Checkpoint:
+    """Drop all positions. Half a batch then counts as complete, because its source may be gone for good."""
+    for rank in resize.half_batches(saved):
+        log.warning("model %r keeps only a part of the last batch of rank %d", saved.spec.name, rank)
+    records = tuple(one for one in saved.records if one.key not in (POSITION_KEY, OFFSETS_KEY, FILES_KEY))
+    return replace(saved, records=records)
 
 
 def _rescaled_rates(saved: Checkpoint, spec: ModelSpec) -> tuple[tuple[int, float], ...]:

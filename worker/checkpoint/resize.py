@@ -16,7 +16,8 @@ from paramserver.errors import FailedPrecondition
 from paramserver.model import clocks
 from paramserver.model.clocks import Clocks
 from paramserver.wire import offsets
-from paramserver.wire.offsets import OFFSETS_KEY
+from paramserver.wire.known_files import FILES, FILES_KEY, KnownFile, Ledger, claimant, files_by_rank, ledgers_in
+from paramserver.wire.offsets import OFFSETS_KEY, Partition, Progress
 from paramserver.wire.records import POSITION_KEY, STATE_BYTES_MAX, TRACKED_KEY, Record
 from paramserver.worker import plain_data
 from paramserver.worker.checkpoint.contents import Checkpoint, padded
@@ -53,7 +54,7 @@ def synchronous_records(saved: Checkpoint, ranks: int) -> tuple[Record, ...]:
             positions.append(_settled(record, saved.step) if _is_of_stream(record) else record)
     tracked = [replace(one, key=f"{TRACKED_KEY}/{saved.spec.ranks}") for one in _of_rank_0(saved, TRACKED_KEY)]
     others = [one for one in _other_records(saved) if not (tracked and one.key.startswith(TRACKED_KEY))]
-    return (*others, *positions, *tracked, *_all_offsets(saved, steps, range(ranks)))
+    return _with_offsets([*others, *positions, *tracked], saved, steps, (saved.step,) * ranks, range(ranks))
 
 
 def asynchronous(saved: Checkpoint, ranks: int) -> Checkpoint:
@@ -77,7 +78,7 @@ def asynchronous(saved: Checkpoint, ranks: int) -> Checkpoint:
     scalars = padded(
         [(*clocks.split(saved.spec, row)[0], *converted(clocks.in_scalars(saved.spec, row))) for row in rows]
     )
-    records = [*_shared_records(saved, least), *_all_offsets(saved, old_steps, list(moved))]
+    records = list(_shared_records(saved, least))
     for record in saved.records:
         if (
             record.rank in halves
@@ -94,7 +95,8 @@ def asynchronous(saved: Checkpoint, ranks: int) -> Checkpoint:
         message = "model %r has positions that belong to ranks; only model.stream() divides them among the new ranks"
         log.warning(message, spec.name)
     part_clocks = tuple(map(converted, saved.part_clocks))
-    return replace(saved, spec=spec, step=sum(steps), scalars=scalars, part_clocks=part_clocks, records=tuple(records))
+    complete = _with_offsets(records, saved, old_steps, steps, list(moved))
+    return replace(saved, spec=spec, step=sum(steps), scalars=scalars, part_clocks=part_clocks, records=complete)
 
 
 def _clocks_by_block(saved: Checkpoint) -> list[Clocks]:
@@ -125,14 +127,42 @@ def _settled(position: Record, step: int) -> Record:
     return replace(position, step=step, value=plain_data.dumps((applied, None), "position", STATE_BYTES_MAX))
 
 
-def _all_offsets(saved: Checkpoint, steps: Sequence[int], remaining: Sequence[int]) -> list[Record]:
-    """Return the record of all partitions' offsets, if there are any. The remaining ranks still count their skips."""
-    progress = offsets.total(saved.records, steps)
+def _with_offsets(
+    records: Sequence[Record], saved: Checkpoint, old: Sequence[int], new: Sequence[int], remaining: Sequence[int]
+) -> tuple[Record, ...]:
+    """Add the offsets of all partitions to the new ranks' records. `old` and `new` have the step of each rank."""
+    progress, claimed = offsets.total(saved.records, old), offsets.claimed(saved.records)
     own = (one for one in saved.records if one.key == POSITION_KEY and one.rank in remaining)
-    progress = replace(progress, skipped=progress.skipped - offsets.total(own, steps).skipped)
+    skipped = progress.skipped - offsets.total(own, old).skipped  # The remaining ranks still count their skips.
+    if not claimed.kind:
+        added = [_record(OFFSETS_KEY, 0, 0, replace(progress, skipped=skipped))] if progress.offsets else []
+        return (*records, *added)
+    empty = Progress(source=claimed.source, kind=claimed.kind, identity=claimed.identity, ranks=len(new))
+    if claimed.kind == FILES:
+        added = [_record(OFFSETS_KEY, 0, 0, replace(empty, skipped=skipped)), *_ledgers(saved, progress, len(new))]
+    else:
+        total = replace(empty, offsets=progress.offsets, ends=progress.ends, marks=progress.marks, skipped=skipped)
+        added = [_record(OFFSETS_KEY, 0, 0, total)]
+    # A worker of 0.12.0 would ignore these offsets, but it rejects a position of its own rank that it cannot read.
+    kept = [one for one in records if one.key != POSITION_KEY or offsets.before_and_after(one) != (None, None)]
+    lacking = set(range(len(new))) - {one.rank for one in kept if one.key == POSITION_KEY}
+    return (*kept, *added, *(_record(POSITION_KEY, rank, new[rank], empty) for rank in sorted(lacking)))
+
+
+def _record(key: str, rank: int, step: int, progress: Progress) -> Record:
     position = plain_data.dumps(progress.as_position(), "the offsets", STATE_BYTES_MAX)
-    value = plain_data.dumps((position, None), "the offsets", STATE_BYTES_MAX)
-    return [Record(OFFSETS_KEY, 0, 0, value)] if progress.offsets else []
+    return Record(key, rank, step, plain_data.dumps((position, None), "the offsets", STATE_BYTES_MAX))
+
+
+def _ledgers(saved: Checkpoint, applied: Progress, ranks: int) -> list[Record]:
+    """Divide the known files among the new ranks."""
+    claimed = offsets.claimed(saved.records)
+    before = files_by_rank(ledgers_in(saved.records, claimed.source), claimed, saved.spec.ranks)
+    files = [one.after(applied) for part in before for one in part.values()]
+    divided: list[dict[Partition, KnownFile]] = [{} for _ in range(ranks)]
+    for one in files:
+        divided[claimant(one.name, len(files), ranks)][one.partition] = one
+    return [Record(FILES_KEY, rank, 0, Ledger(claimed.source, own).encoded()) for rank, own in enumerate(divided)]
 
 
 def _of_rank_0(saved: Checkpoint, key: str) -> list[Record]:
@@ -140,7 +170,8 @@ def _of_rank_0(saved: Checkpoint, key: str) -> list[Record]:
 
 
 def _other_records(saved: Checkpoint) -> list[Record]:
-    return [one for one in saved.records if not one.rank and one.key not in (POSITION_KEY, OFFSETS_KEY, APPLIED_KEY)]
+    converted = (POSITION_KEY, OFFSETS_KEY, FILES_KEY, APPLIED_KEY)
+    return [one for one in saved.records if not one.rank and one.key not in converted]
 
 
 def _shared_records(saved: Checkpoint, least: int) -> Iterator[Record]:

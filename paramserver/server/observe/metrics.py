@@ -301,7 +301,8 @@ def _reads(totals: Mapping[ReadLabels, ReadCounts]) -> Iterator[Metric]:
 
 def _streams(models: Mapping[str, Progress]) -> Iterator[Metric]:
     offsets, lags = {}, {}
-    partitions = ((name, one) for name, progress in models.items() for one in progress.offsets)
+    partitions = [(name, one) for name, progress in models.items() for one in progress.offsets]
+    partitions.sort(key=lambda pair: not models[pair[0]].lag(pair[1]))  # The alerts need those that lag.
     for name, partition in islice(partitions, PARTITION_SERIES_MAX):
         labels = name, escape(partition, None)  # Partitions that look the same once escaped share one series.
         offsets[labels], lags[labels] = models[name].offsets[partition], models[name].lag(partition)

@@ -160,6 +160,11 @@ def latencies(consistency: str, *, fast_per_sample: int) -> dict[str, str]:
     ],
 )
 def test_alerts_cover_lookups_rows_and_serve(metrics: dict[str, str], alert: str, tmp_path: Path) -> None:
+    expect_alert(metrics, alert, tmp_path)
+
+
+def expect_alert(metrics: dict[str, str], alert: str, tmp_path: Path) -> None:
+    """Assert that only this alert fires at minute twenty, or none if `alert` is empty."""
     inputs = [{"series": f"paramserver_{name}", "values": values} for name, values in metrics.items()]
     inputs.append({"series": 'up{job="paramserver"}', "values": "1x80"})
     firing = [{"labels": f'{{alertname="Paramserver{alert}"}}', "value": 1}] if alert else []
@@ -168,6 +173,33 @@ def test_alerts_cover_lookups_rows_and_serve(metrics: dict[str, str], alert: str
     rules = [str(DEPLOY / "prometheus" / "alerts.yml")]
     (tmp_path / "test.yml").write_text(yaml.dump({"rule_files": rules, "evaluation_interval": "15s", "tests": [test]}))
     promtool("test", "rules", str(tmp_path / "test.yml"))
+
+
+CONNECTED = {'model_push_streams{mode="asp"}': "1x80", "model_steps_total": "5x80"}
+
+
+def stream(*partitions: tuple[str, str]) -> dict[str, str]:
+    """Each partition has the values of its offset and of its lag."""
+    metrics = {"stream_skipped_batches_total": "0x80"}
+    for number, (offset, lag) in enumerate(partitions):
+        metrics |= {f'stream_offset{{partition="{number}"}}': offset, f'stream_lag{{partition="{number}"}}': lag}
+    return metrics
+
+
+@pytest.mark.parametrize(
+    ("metrics", "alert"),
+    [
+        (CONNECTED, "TrainingStands"),
+        (CONNECTED | stream(("9x80", "0x80")), ""),
+        (stream(("9+9x80", "500x80")), ""),
+        (stream(("9x80", "500x80")), "StreamStalled"),
+        (CONNECTED | stream(("9x80", "500x80")), "StreamStalled"),
+        (stream(("9+9x80", "500x80"), ("9x80", "500x80")), "StreamStalled"),
+    ],
+    ids=["no stream", "quiet", "catching up", "dead job", "hung job", "one dead rank"],
+)
+def test_alerts_tell_a_stalled_stream_from_a_quiet_one(metrics: dict[str, str], alert: str, tmp_path: Path) -> None:
+    expect_alert(metrics, alert, tmp_path)
 
 
 def test_every_query_of_the_dashboard_is_valid(tmp_path: Path) -> None:

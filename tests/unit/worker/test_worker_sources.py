@@ -1,15 +1,23 @@
-"""The two sources of `Model.stream`, read through its `BatchReader`. Kafka is librdkafka's mock broker."""
+"""The two sources of `Model.stream`, read through its `BatchReader`. Kafka is librdkafka's mock broker.
+
+The files are read by name here, as under a source that wraps them. `test_api_stream_files.py` covers their identities.
+"""
 
 import asyncio
 from contextlib import closing
+from functools import partial
 
 import pytest
+from confluent_kafka import KafkaError
 
 from benchmarks.common.mock_kafka import MockKafka
 from paramserver import FileSource, KafkaSource, errors
 from paramserver.wire.offsets import Progress
 from paramserver.worker.api.streams import reader as reading
+from paramserver.worker.api.streams.kafka_reader import KafkaReader
 from paramserver.worker.api.streams.reader import BatchReader
+
+FETCH, LIST_OFFSETS, FIND_COORDINATOR = 1, 2, 10
 
 
 def values(first, end):
@@ -18,8 +26,9 @@ def values(first, end):
 
 def with_reader(source, work, offsets=None, *, size=100, skip_expired=False):
     async def run():
-        with closing(BatchReader(source, lambda _: True, size=size, skip_expired=skip_expired)) as reader:
-            await reader.start(Progress(offsets=offsets or {}))
+        kind = partial(KafkaReader, needs_all=False) if isinstance(source, KafkaSource) else BatchReader
+        with closing(kind(source, lambda _: True, size=size, skip_expired=skip_expired)) as reader:
+            await reader.start(offsets if isinstance(offsets, Progress) else Progress(offsets=offsets or {}))
             return await work(reader)
 
     return asyncio.run(run())
@@ -55,11 +64,11 @@ def test_files_from_windows_give_the_same_events(tmp_path):
 
 
 @pytest.mark.parametrize(("original", "copy"), [("0.jsonl", "0.jsonl.bak"), ("a.log", "a.log.1"), ("a.log", "a.log~")])
-def test_a_copy_of_a_file_is_rejected(tmp_path, original, copy):
+def test_a_copy_of_a_file_is_left_out(tmp_path, original, copy, caplog):
     for name in (original, copy):
         (tmp_path / name).write_bytes(b"a\n")
-    with pytest.raises(errors.InvalidArgument, match="looks like a copy"):
-        FileSource(tmp_path).partitions()
+    assert with_reader(FileSource(tmp_path), drain)[0] == [b"a"]
+    assert f"{copy}, which is a copy of {original}" in caplog.text
 
 
 def test_files_that_are_missing_replaced_or_ambiguous_are_errors(tmp_path):
@@ -142,7 +151,7 @@ def test_kafka_takes_an_unreachable_broker_for_an_error_and_not_for_the_end(kafk
     async def stop_and_follow(reader):
         await reader.next(0.01, follow=True)
         kafka.stop()
-        source._timeout_s = 0.3
+        source._timeout_s = source._listing._timeout_s = 0.6
         while True:
             await reader.next(0.05, follow=True)
 
@@ -162,3 +171,87 @@ def test_kafka_rejects_properties_that_would_lose_events(kafka):
 def test_kafka_does_not_create_a_misspelled_topic(kafka):
     with pytest.raises(errors.NotFound, match="no topic 'cliks'"):
         KafkaSource(kafka.brokers, "cliks").partitions()
+
+
+async def progress_at_end(reader):
+    while True:
+        chunk = await reader.next(0.05, follow=False)
+        if not await reader.has_unread():
+            return chunk.progress
+
+
+@pytest.mark.parametrize(("has_id", "cause"), [(True, "has the ID"), (False, "another message at offset 4")])
+def test_kafka_does_not_apply_offsets_to_a_recreated_topic(kafka, has_id, cause):
+    """Without an ID, this is also what a log looks like that has grown again after an unclean election."""
+    if has_id:
+        kafka.control(1)
+    kafka.append("clicks", 0, values(0, 5))
+    stored = with_reader(clicks(kafka), progress_at_end)
+    kafka.append("clicks", 0, values(5, 7))
+    assert with_reader(clicks(kafka), drain, stored)[0] == values(5, 7)
+    kafka.delete("clicks")
+    kafka.create("clicks", 3)
+    kafka.append("clicks", 0, values(100, 120))
+    with pytest.raises(errors.Gone, match=f"{cause}.*reset_offsets"):
+        with_reader(clicks(kafka), drain, stored)
+
+
+def test_kafka_continues_although_the_marked_message_has_just_expired(kafka):
+    kafka.append("clicks", 0, values(0, 5))
+    stored = with_reader(clicks(kafka), progress_at_end)
+    kafka.append("clicks", 0, values(5, 10))
+
+    async def expire_and_drain(reader):
+        kafka.expire("clicks", 0, 5)
+        return await drain(reader)
+
+    assert with_reader(clicks(kafka), expire_and_drain, stored)[0] == values(5, 10)
+
+
+def test_kafka_leaves_out_tombstones_also_when_it_repeats_a_batch_of_the_previous_release(kafka):
+    kafka.append("clicks", 0, [b"0", None, b"", None])
+    assert with_reader(clicks(kafka), drain) == ([b"0", b""], {0: 4, 1: 0, 2: 0})
+    pending = Progress(source="clicks", starts={0: 0}, offsets={0: 4}, events=4)
+    assert with_reader(clicks(kafka), lambda reader: reader.repeat(pending), pending).events == [b"0", b""]
+
+
+@pytest.mark.parametrize(
+    ("request_key", "codes"),
+    [
+        (LIST_OFFSETS, [0, KafkaError._TRANSPORT] * 2),
+        (LIST_OFFSETS, [KafkaError.NOT_LEADER_FOR_PARTITION] * 3),
+        (FETCH, [KafkaError._TRANSPORT, KafkaError.UNKNOWN, KafkaError.INVALID_MSG]),
+        (FIND_COORDINATOR, [KafkaError.GROUP_AUTHORIZATION_FAILED] * 100),
+    ],
+    ids=["lost offsets", "an election", "failed fetches", "no right to the group"],
+)
+def test_kafka_reads_everything_despite_errors_that_pass(kafka, request_key, codes):
+    kafka.append("clicks", 0, values(0, 10))
+    kafka.fail(request_key, *codes)
+    assert with_reader(clicks(kafka), drain, {0: 2})[0] == values(2, 10)
+
+
+@pytest.mark.parametrize("denied", ["metadata", "fetch"])
+def test_kafka_reports_a_denied_permission(kafka, denied):
+    kafka.append("clicks", 0, values(0, 10))
+    if denied == "metadata":
+        kafka.fail_topic("clicks", KafkaError.TOPIC_AUTHORIZATION_FAILED)
+    else:
+        kafka.fail(FETCH, *[KafkaError.TOPIC_AUTHORIZATION_FAILED] * 100)
+    with pytest.raises(errors.FailedPrecondition, match="denied the permission to read topic 'clicks'"):
+        with_reader(clicks(kafka), drain)
+
+
+def test_kafka_asks_for_an_oauth_token(kafka):
+    """The mock has no SASL, so the login then fails."""
+    calls = []
+
+    def token(_):
+        calls.append(1)
+        return "invented", 2.0**32
+
+    config = {"log_level": 0, "security.protocol": "SASL_PLAINTEXT", "sasl.mechanism": "OAUTHBEARER", "oauth_cb": token}
+    with closing(KafkaSource(kafka.brokers, "clicks", config=config, timeout=1)) as source:
+        with pytest.raises((errors.FailedPrecondition, errors.Unavailable), match="Kafka brokers"):
+            source.partitions()
+    assert calls

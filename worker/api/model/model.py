@@ -10,7 +10,7 @@ import os
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from types import TracebackType
-from typing import Any, NamedTuple, overload
+from typing import Any, Literal, NamedTuple, overload
 
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.types import Codec, GradientCodec
@@ -345,6 +345,7 @@ class Model:
         max_wait: float = 0.1,
         follow: bool = True,
         skip_expired: bool = False,
+        start: Literal["earliest", "latest"] = "earliest",
     ) -> Iterator[Batch]:
         """Iterate over the batches of a partitioned stream, so that the model trains on each event exactly once.
 
@@ -352,7 +353,7 @@ class Model:
         continues after them. The next batch is read meanwhile. You need not wait for the push, because the next
         iteration does, and raises its error.
 
-        Partition `p` belongs to rank `p % ranks`, so every rank needs a worker. In BSP and SSP with several ranks, a
+        Each partition belongs to one rank, so every rank needs a worker. In BSP and SSP with several ranks, a
         rank without events gets empty batches while others have work. You may push those or pass over them.
 
         Args:
@@ -361,13 +362,15 @@ class Model:
             max_wait: The most seconds to wait for a batch to fill.
             follow: Whether to wait for more events at the end of the stream, instead of ending the loop.
             skip_expired: Whether to log a warning and continue if events expired before they were read.
+            start: Where a model without offsets starts. With `"latest"`, it passes the events that already exist. A
+                restarted worker continues at its offsets either way.
 
         Raises:
-            Gone: Events expired before they were read, or a partition was truncated.
+            Gone: Events expired before they were read, or a partition was truncated or recreated.
             Unavailable: The source cannot be reached.
             RankTaken: Another worker has taken over this rank.
-            FailedPrecondition: A batch was not pushed, the model has the offsets of another source, the handle has no
-                rank, or the model is elastic.
+            FailedPrecondition: A batch was not pushed, the model has the offsets of another source, the source denies
+                the permission to read, the handle has no rank, or the model is elastic.
 
         Examples:
             ```python
@@ -375,7 +378,8 @@ class Model:
                 model.push(compute_gradients(model.pull(), batch))
             ```
         """
-        return blocking(StreamLoop(self._handle, self._steps, source, batch_size, max_wait, follow, skip_expired))
+        loop = StreamLoop(self._handle, self._steps, source, batch_size, max_wait, follow, skip_expired, start)
+        return blocking(loop)
 
     def buffer(self) -> Tensors:
         """Allocate gradient arrays that `push_pull` sends without a copy. Do not change them while a step is in flight.

@@ -8,7 +8,9 @@ from typing import Any
 
 from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.model.spec import Mode
+from paramserver.wire.offsets import Progress
 from paramserver.worker.api.model.handle import Handle
+from paramserver.worker.api.streams.stored import RESET
 from paramserver.worker.environment import RANKS, rank_from_environment
 
 WAIT_S_MAX = 3600
@@ -16,7 +18,9 @@ ASP_RANKS = 64
 """The ranks of an ASP model that was created without `ranks=`."""
 
 
-def check_options(source: object, batch_size: int, max_wait: float) -> None:
+def check_options(source: object, batch_size: int, max_wait: float, start: str) -> None:
+    if start not in ("earliest", "latest"):
+        raise InvalidArgument(f"start={start!r}", "expected 'earliest' or 'latest'")
     if not all(hasattr(source, name) for name in ("name", "partitions", "read", "close")):
         raise InvalidArgument(f"source: {source!r}", "expected a paramserver.FileSource, KafkaSource or other Source")
     if not isinstance(name := getattr(source, "name", None), str) or not name:
@@ -25,6 +29,16 @@ def check_options(source: object, batch_size: int, max_wait: float) -> None:
         raise InvalidArgument(f"batch_size={batch_size!r}", "expected a positive integer")
     if isinstance(max_wait, bool) or not isinstance(max_wait, int | float) or not 0 < max_wait <= WAIT_S_MAX:
         raise InvalidArgument(f"max_wait={max_wait!r}", f"expected seconds, above 0 and at most {WAIT_S_MAX}")
+
+
+def check_source(model: str, stored: Progress, name: str, kind: str) -> None:
+    """Reject a source to which the stored offsets do not apply."""
+    if stored.source not in ("", name):
+        cause = f"model {model!r} has the offsets of source {stored.source!r}, not {name!r}"
+        raise FailedPrecondition(cause, f"give a moved source its old name; to replace the source, {RESET}")
+    if stored.kind not in ("", kind):
+        cause = f"model {model!r} has the offsets of the {stored.kind} source {name!r}, not of a {kind} source"
+        raise FailedPrecondition(cause, f"to replace the source, {RESET}")
 
 
 def check_partitions(source: str, ranges: Mapping[Any, Any]) -> None:

@@ -3,129 +3,258 @@
 from __future__ import annotations
 
 import codecs
-import contextlib
+import copy
 import logging
 import math
 import os
-from collections.abc import Collection
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from pathlib import Path
+from typing import BinaryIO, Self
 
-from paramserver.errors import Gone, InvalidArgument, Unavailable
+from paramserver.errors import FailedPrecondition, Gone, InvalidArgument, ParameterServerError, Unavailable
+from paramserver.wire.known_files import KnownFile, partition_of
 from paramserver.wire.offsets import Offsets, Partition
+from paramserver.worker.api.streams.directory import Directory, File, Listing, mark_at
+from paramserver.worker.api.streams.patience import RETRY_S, Patience
+from paramserver.worker.api.streams.survey import Survey
+from paramserver.worker.transport.retry import check_timeout
 
 log = logging.getLogger("paramserver")
 
-TAIL_BYTES = 4096
-"""How much of a file is read at once in search of its last newline."""
+
+@dataclass(slots=True)
+class Tracking:
+    """What the loop of one rank knows about the files. `FileReader` fills it, and the source adds what it sees."""
+
+    follow: bool
+    claims_name: Callable[[str, int], bool]
+    """Whether this rank should claim a name, given the number of files."""
+    own: dict[Partition, KnownFile] = field(default_factory=dict)
+    others: dict[Partition, KnownFile] = field(default_factory=dict)
+    unconfirmed: set[Partition] = field(default_factory=set)
+    survey: Survey = field(default_factory=lambda: Survey(Listing({}, {}, set()), ()))
+    surveyed: list[KnownFile] = field(default_factory=list)
+    """This rank's files as they were before the listing of `survey`."""
+    failing: bool = False
+
+    def end_of(self, file: File) -> int:
+        return file.lines_end if self.follow else file.size
 
 
 class FileSource:
     """A directory of append-only files for `Model.stream`, with one file per partition and one event per line.
 
-    An event is the bytes of a line without its LF or CRLF, and without a UTF-8 byte order mark. An offset is a number
-    of bytes. A line counts once its newline is written. A file such as `3.jsonl` is partition 3, and any other file is
-    identified by its name, so do not rename or copy files. Names that start with a dot are ignored.
+    An event is the bytes of a line without its LF or CRLF, and without a UTF-8 byte order mark. Blank lines are not
+    events. An offset is a number of bytes. A line counts once its newline is written, or at once with `follow=False`.
+
+    A file is identified by its contents, so you can rename, rotate and delete files. Its partition is named after the
+    name under which it was first read, and a file such as `3.jsonl` is partition 3. Compressed files and copies are
+    left out with a warning. Names that start with a dot are not selected.
 
     Args:
         directory: The directory, which every worker must be able to read.
         pattern: A glob pattern that selects the files, such as `"*.jsonl"`.
         name: The name under which the model stores its offsets. The default is the last component of `directory`.
+        timeout: Seconds after which a file or a directory that cannot be read raises an error.
     """
 
-    def __init__(self, directory: str | os.PathLike[str], pattern: str = "*", *, name: str | None = None) -> None:
-        self._directory, self._pattern = Path(os.path.abspath(directory)), pattern
-        self.name = name or self._directory.name
-        self._paths: dict[Partition, Path] = {}
-        self._unfinished: set[Path] = set()
-        """The files whose last line had no newline when it was read."""
+    def __init__(
+        self, directory: str | os.PathLike[str], pattern: str = "*", *, name: str | None = None, timeout: float = 30.0
+    ) -> None:
+        check_timeout(timeout, "FileSource")
+        if not pattern or os.path.isabs(pattern):
+            raise InvalidArgument(f"pattern={pattern!r}", "expected a relative pattern, such as '*.jsonl'")
+        self._directory, self._timeout_s = Directory(Path(os.path.abspath(directory)), pattern), timeout
+        self.name = name or self._directory.path.name
+        self._begin(None)
+
+    def _begin(self, tracking: Tracking | None) -> None:
+        self._tracking = tracking
+        self._named: dict[Partition, str] = {}
+        """Each partition's file if there is no tracking, as under a source of the user's that wraps this one."""
+        self._listing, self._was_listed = threading.Lock(), False
+        self._opening, self._reading = Patience(self._timeout_s), Patience(self._timeout_s)
+        self._warnings: set[str] = set()
+        self._unfinished: list[str] = []
+        """The files whose last line had no newline in the last listing."""
         self._turn = 0
 
+    def _tracked(self, tracking: Tracking) -> Self:
+        """Return a copy for one loop, so that several models can share this object."""
+        source = copy.copy(self)
+        source._directory = Directory(self._directory.path, self._directory.pattern)
+        source._begin(tracking)
+        return source
+
     def partitions(self) -> dict[int | str, range]:
-        """Return the range of each file's complete lines. Raises Unavailable if the directory cannot be read."""
-        paths: dict[Partition, Path] = {}
-        try:
-            os.scandir(self._directory).close()  # `glob` would take a missing directory for an empty one.
-            for path in self._directory.glob(self._pattern):
-                if path.name.startswith(".") or not path.is_file():
-                    continue
-                partition = int(path.stem) if path.stem.isascii() and path.stem.isdigit() else path.name
-                if paths.setdefault(partition, path) != path:
-                    cause = f"the files {paths[partition]} and {path} are both partition {partition!r}"
-                    raise InvalidArgument(cause, "pass a pattern that selects only one of them")
-            _reject_copies(paths.values())
-            self._paths = self._paths | paths
-            ends = {partition: _end_of_lines(path) for partition, path in paths.items()}
-            return {partition: range(end) for partition, end in ends.items() if end is not None}
-        except OSError as error:
-            raise _unreadable(error) from error
+        """Return the range of each file's lines.
+
+        Raises:
+            Unavailable: The directory does not exist, or it or a file could not be read for `timeout` seconds.
+            FailedPrecondition: The permission to read them was denied.
+        """
+        with self._listing:
+            return self._by_name() if self._tracking is None else self._by_contents(self._tracking)
 
     def read(self, starts: Offsets, count: int, stops: Offsets) -> dict[int | str, tuple[list[bytes], int]]:
-        """Return up to `count` lines, equally from all files that have some. Raises Gone if a file was replaced."""
+        """Return up to `count` lines, equally from all files that have some. Raises the errors of `partitions`."""
         found: dict[Partition, tuple[list[bytes], int]] = {}
-        try:
-            changed = [one for one, start in starts.items() if self._size(one, start) != start]
-            self._turn = (self._turn + 1) % max(1, len(changed))  # `count` may be less than the number of files.
-            for done, partition in enumerate(changed[self._turn :] + changed[: self._turn]):
-                share = math.ceil(count / (len(changed) - done))
-                found[partition] = self._lines(partition, starts[partition], stops.get(partition, math.inf), share)
-                count -= len(found[partition][0])
-        except OSError as error:
-            raise _unreadable(error) from error
+        names = {one: name for one in starts if (name := self._name_of(one, one in stops)) is not None}
+        changed = [one for one, name in names.items() if self._may_have_more(name, starts[one])]
+        self._turn = (self._turn + 1) % max(1, len(changed))  # `count` may be less than the number of files.
+        for done, one in enumerate(changed[self._turn :] + changed[: self._turn]):
+            share = math.ceil(count / (len(changed) - done))
+            try:
+                found[one] = self._read_file(one, names[one], starts[one], stops.get(one), share)
+            except FileNotFoundError:
+                continue  # The next listing shows whether it was renamed or deleted.
+            except OSError as error:
+                self._reading.failed(one, _unreadable(error))
+                continue
+            self._reading.passed(one)
+            count -= len(found[one][0])
         return found
 
     def close(self) -> None:
         """Log each file whose last line was left unread. Raises nothing."""
-        for path in sorted(self._unfinished):
+        unfinished, self._unfinished = self._unfinished, []
+        for path in unfinished:
             log.warning("the last line of %s has no newline yet, so it was not read", path)
-        self._unfinished.clear()
 
-    def _size(self, partition: Partition, start: int) -> int:
-        """Return a file's size. A deleted file has nothing more to read, and the stream reports what it missed."""
+    # --- listing
+
+    def _by_contents(self, tracking: Tracking) -> dict[int | str, range]:
+        # A read can advance a mark beyond the size that the listing finds, so the marks are taken first.
+        own, others = [*tracking.own.copy().values()], [*tracking.others.values()]
+        claims = [one for one in own if one.partition in tracking.unconfirmed]
+        known = [*others, *(one for one in own if one.partition not in tracking.unconfirmed)]
+        survey = Survey(self._list(), known, claims)
+        if any(survey.is_missing(one) and not one.ended for one in own):
+            survey = Survey(self._list(), known, claims)  # A listing can miss a file that is being renamed.
+        listing, names = survey.listing, {one.name for one in own if not one.ended}
+        unread = listing.failures.keys() & listing.selected
+        names.update(name for name in unread if tracking.claims_name(name, len(listing.selected)))
+        failures = {name: _unreadable(error) for name, error in listing.failures.items() if name in names}
+        tracking.survey, tracking.surveyed, tracking.failing = survey, own, bool(failures)
+        self._opening.only_failed(failures)
+        files = (survey.found.get(one.partition) for one in own if tracking.follow)
+        self._report(survey, [file for file in files if file is not None])
+        # An earlier loop with `follow=False` may have read a last line without a newline.
+        marked = {one.partition: one.mark[0] for one in (*known, *claims) if one.mark is not None}
+        return {one: range(max(tracking.end_of(file), marked.get(one, 0))) for one, file in survey.found.items()}
+
+    def _by_name(self) -> dict[int | str, range]:
+        survey = Survey(self._list(), ())
+        for name in survey.listing.failures.keys() & survey.listing.selected:
+            raise _unreadable(survey.listing.failures[name])
+        files: dict[Partition, File] = {}
+        empty = (one for one in survey.listing.files.values() if one.selected and not one.size)
+        for file in (*survey.new, *empty):
+            if (other := files.setdefault(partition := partition_of(file.name), file)) is not file:
+                cause = f"the files {other.path} and {file.path} are both partition {partition!r}"
+                raise InvalidArgument(cause, "pass a pattern that selects only one of them")
+        self._named = {one: file.name for one, file in files.items()}
+        self._report(survey, survey.new)
+        return {one: range(file.lines_end) for one, file in files.items()}
+
+    def _list(self) -> Listing:
+        patience = Patience(self._timeout_s)
+        while True:
+            try:
+                listing, self._was_listed = self._directory.listing(), True
+                return listing
+            except OSError as error:
+                is_mistake = isinstance(error, FileNotFoundError | NotADirectoryError | PermissionError)
+                if is_mistake and not self._was_listed:
+                    raise _unreadable(error) from error
+                patience.failed("listing", _unreadable(error))
+                time.sleep(RETRY_S)
+
+    def _report(self, survey: Survey, tailed: list[File]) -> None:
+        """Log each reason for leaving a file out, once for as long as it holds."""
+        path, selected = self._directory.path, [one for one in survey.listing.files.values() if one.selected]
+        warnings = {f"the stream leaves out {one.path}, which {one.problem}" for one in selected if one.problem}
+        for name, original in survey.copies.items():
+            warnings.add(f"the stream leaves out {path / name}, which is a copy of {original}")
+        if not selected and not survey.found and not survey.listing.failures:
+            warnings.add(f"no file in {path} matches the pattern {self._directory.pattern!r}")
+        for warning in sorted(warnings - self._warnings):
+            log.warning("%s", warning)
+        self._warnings, self._unfinished = warnings, [one.path for one in tailed if one.lines_end < one.size]
+
+    # --- reading
+
+    def _name_of(self, partition: Partition, is_repeated: bool) -> str | None:
+        """A new name counts only once the reader has compared it with all ledgers, except for an interrupted batch."""
+        if self._tracking is None:
+            return self._named.get(partition)
+        known = (self._tracking.survey.found if is_repeated else self._tracking.own).get(partition)
+        return None if known is None else known.name
+
+    def _may_have_more(self, name: str, start: int) -> bool:
         try:
-            return self._paths[partition].stat().st_size
-        except FileNotFoundError:
-            return start
+            return os.stat(os.path.join(self._directory.path, name)).st_size != start
+        except OSError as error:
+            return not isinstance(error, FileNotFoundError)
 
-    def _lines(self, partition: Partition, offset: int, stop: float, count: int) -> tuple[list[bytes], int]:
-        path, lines = self._paths[partition], list[bytes]()
-        with path.open("rb") as file:
-            file.seek(max(0, offset - 1))
-            if offset and file.read(1) != b"\n":
-                cause = f"no line of {path} starts at offset {offset}, so the file was truncated or replaced"
-                raise Gone(cause, "restore the file, and only append to it")
-            self._unfinished.discard(path)
-            while len(lines) < count and offset < stop and (line := file.readline()):
-                if not line.endswith(b"\n"):
-                    self._unfinished.add(path)
-                    break
-                event = line[:-1].removesuffix(b"\r")
-                lines.append(event if offset else event.removeprefix(codecs.BOM_UTF8))
-                offset += len(line)
+    def _read_file(
+        self, partition: Partition, name: str, start: int, stop: int | None, count: int
+    ) -> tuple[list[bytes], int]:
+        tracking = self._tracking
+        with open(os.path.join(self._directory.path, name), "rb") as file:
+            inside_line = start > 0 and os.pread(file.fileno(), 1, start - 1) != b"\n"
+            if tracking is None:
+                if inside_line:
+                    raise no_line_at(file.name, start)
+                return _lines(file, start, stop, count, follow=True)
+            lines, offset = _lines(file, start, stop, count, follow=tracking.follow)
+            known, reached = tracking.own.get(partition) or tracking.others[partition], mark_at(file.fileno(), offset)
+            # The check comes last, because the file may be truncated and filled again during the read.
+            if reached is None or (known.mark is not None and mark_at(file.fileno(), known.mark[0]) != known.mark):
+                self._directory.forget(name)
+                return [], start
+            if inside_line and lines:
+                lines = _without_rest(file, start, lines)
+        if partition in tracking.own and known.mark is not None and offset > known.mark[0]:
+            tracking.own[partition] = known._replace(mark=reached)
         return lines, offset
 
 
-def _reject_copies(paths: Collection[Path]) -> None:
-    """Reject a file such as `0.jsonl.bak` or `app.log.1` beside its original, because its events would count twice."""
-    known = set(paths)
-    for path in paths:
-        for original in (path.with_suffix(""), path.with_name(path.name.rstrip("~") or path.name)):
-            if original != path and original in known:
-                cause = f"{path} looks like a copy of {original}, whose events would then count twice"
-                raise InvalidArgument(cause, "pass a pattern that selects only the partitions, such as '*.jsonl'")
+def _lines(file: BinaryIO, offset: int, stop: int | None, count: int, *, follow: bool) -> tuple[list[bytes], int]:
+    lines = list[bytes]()
+    file.seek(offset)
+    while len(lines) < count and (line := file.readline(-1 if stop is None else stop - offset)):
+        is_complete = line.endswith(b"\n")
+        if not is_complete and follow and offset + len(line) != stop:
+            break
+        event = line.removesuffix(b"\n").removesuffix(b"\r").removeprefix(codecs.BOM_UTF8)
+        if event.strip():
+            lines.append(event)
+        offset += len(line)
+        if not is_complete:
+            break
+    return lines, offset
 
 
-def _end_of_lines(path: Path) -> int | None:
-    """Return the offset after a file's last newline, or None if the file was just deleted."""
-    with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-        end = file.seek(0, os.SEEK_END)
-        while end:
-            start = file.seek(max(0, end - TAIL_BYTES))
-            if (at := file.read(end - start).rfind(b"\n")) >= 0:
-                return start + at + 1
-            end = start
-        return 0
-    return None
+def _without_rest(file: BinaryIO, start: int, lines: list[bytes]) -> list[bytes]:
+    """Drop the rest of a line that was read before it was complete, because the line has already counted."""
+    file.seek(start)
+    if not file.readline().strip():
+        return lines
+    message = "the line at offset %d of %s grew after a loop with follow=False had read it; its rest is left out"
+    log.warning(message, start, file.name)
+    return lines[1:]
 
 
-def _unreadable(error: OSError) -> Unavailable:
-    return Unavailable(f"the stream cannot be read: {error}", "check the path and its permissions on this machine")
+def no_line_at(path: str, offset: int) -> Gone:
+    cause = f"no line of {path} starts at offset {offset}, so the file was truncated or replaced"
+    return Gone(cause, "restore the file, or move it out of the directory")
+
+
+def _unreadable(error: OSError) -> ParameterServerError:
+    if isinstance(error, PermissionError):
+        return FailedPrecondition(f"the stream cannot be read: {error}", "give this worker's user read permission")
+    return Unavailable(f"the stream cannot be read: {error}", "check the path and its file system on this machine")

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import zlib
 from collections.abc import Callable, Coroutine, Generator, Iterator
 from dataclasses import replace
 from typing import Any, TypeAlias, TypeVar
@@ -18,11 +17,15 @@ from typing import Any, TypeAlias, TypeVar
 from paramserver.errors import FailedPrecondition, InvalidArgument, NonFinite, NormTooLarge
 from paramserver.model.spec import Mode
 from paramserver.wire.frames import PushKind
-from paramserver.wire.offsets import Partition, Progress, highest, in_order, progress_in
+from paramserver.wire.offsets import Progress, in_order, owner, progress_in
 from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.api.model.steps import ModelSteps
 from paramserver.worker.api.streams import stored
-from paramserver.worker.api.streams.checks import check_options, check_ranks
+from paramserver.worker.api.streams.checks import check_options, check_ranks, check_source
+from paramserver.worker.api.streams.file_reader import FileReader
+from paramserver.worker.api.streams.files import FileSource
+from paramserver.worker.api.streams.kafka import KafkaSource
+from paramserver.worker.api.streams.kafka_reader import KafkaReader
 from paramserver.worker.api.streams.reader import BatchReader, Chunk, described
 from paramserver.worker.api.streams.source import Source
 from paramserver.worker.concurrency.futures import Future, settled
@@ -63,11 +66,6 @@ class Batch(list[Any]):
         self._skip(self, reason)
 
 
-def owner(partition: Partition, ranks: int) -> int:
-    """Return the rank that reads a partition. All releases must agree on this."""
-    return (zlib.crc32(partition.encode(errors="surrogateescape")) if isinstance(partition, str) else partition) % ranks
-
-
 class StreamLoop:
     """One loop over a source. `Model.stream` documents the arguments and errors."""
 
@@ -80,9 +78,10 @@ class StreamLoop:
         max_wait: float,
         follow: bool,
         skip_expired: bool,
+        start: str,
     ) -> None:
         handle.check()
-        check_options(source, batch_size, max_wait)
+        check_options(source, batch_size, max_wait, start)
         rank, spec = check_ranks(handle), handle.engine.model.spec
         if steps.before_stream is not None:
             steps.before_stream()
@@ -90,9 +89,9 @@ class StreamLoop:
         self._wait_s, self._follow = max_wait, follow
         self._lockstep = spec.mode is not Mode.ASP and spec.ranks > 1
         """Whether the other ranks wait for this rank's steps."""
-        self._reader = BatchReader(
-            source, lambda partition: owner(partition, spec.ranks) == rank, size=batch_size, skip_expired=skip_expired
-        )
+        self._reader = self._reader_of(source, rank, size=batch_size, skip_expired=skip_expired)
+        self._starts_at_end = start == "latest"
+        """Whether this rank starts at the newest events, and no push has stored that start yet."""
         self._reading: Future[Any] | None = None
         self._last = Progress()
         """The progress that this rank's last push carried, or that its next push will carry if a batch is open."""
@@ -104,6 +103,18 @@ class StreamLoop:
         """How many non-finite gradients the handle had skipped before the open batch."""
         self._pending: Position = None
         """The stored position of the open batch if that is being repeated. It must be pushed unchanged."""
+
+    def _reader_of(self, source: Source, rank: int, **options: Any) -> BatchReader:
+        ranks = self._handle.engine.model.spec.ranks
+
+        def owns(partition: int | str) -> bool:
+            return owner(partition, ranks) == rank
+
+        if isinstance(source, FileSource):
+            return FileReader(source, stored.Ledgers(self._handle, rank, source.name), follow=self._follow, **options)
+        if isinstance(source, KafkaSource):
+            return KafkaReader(source, owns, needs_all=self._lockstep, **options)
+        return BatchReader(source, owns, **options)
 
     # --- the loop
 
@@ -135,12 +146,13 @@ class StreamLoop:
         """Start the reader after the stored offsets, and repeat this rank's interrupted batch."""
         applied, pending = self._own(self._steps.position), self._own(self._steps.pending_position)
         claimed = yield from self._call(stored.claimed(self._handle.engine))
-        if claimed.source not in ("", self._source_name):
-            raise FailedPrecondition(
-                f"model {self._handle.name!r} has the offsets of source {claimed.source!r}, not {self._source_name!r}",
-                "give a moved source its old name, or start a new model from this model's weights",
-            )
-        yield from _result(self._read(self._reader.start(claimed)))
+        check_source(self._handle.name, claimed, self._source_name, self._reader.kind)
+        self._reader.note_applied(self._steps.step, applied or Progress())
+        yield from _result(self._read(self._reader.start(claimed, pending or applied)))
+        # Each rank of a new stream passes its own partitions. An older position means that the stream is not new.
+        self._starts_at_end &= not (pending or applied) and bool(claimed.kind or not claimed.offsets)
+        if self._starts_at_end:
+            yield from _result(self._read(self._reader.skip_to_end(claimed)))
         self._last = pending or applied or Progress()
         self._skipped = self._last.skipped
         if pending is None:
@@ -161,13 +173,14 @@ class StreamLoop:
         while True:
             # The push comes first, so that its error is not delayed by an idle source. The read continues meanwhile.
             yield from self._finish_push()
+            self._reader.note_applied(self._steps.step, self._last)
             chunk = yield from _result(reading)
             self._handle.engine.check()
             if chunk.events or (yield from self._needs_empty_step(chunk)):
                 # An idle rank must not make the other ranks wait for its batches.
                 reading = self._read_next(self._wait_s if chunk.events or not self._lockstep else 0.0)
-                offsets = highest([self._last.offsets, chunk.progress.offsets])
-                self._last = replace(chunk.progress, offsets=offsets, skipped=self._skipped)
+                ranks, self._starts_at_end = self._handle.engine.model.spec.ranks, False
+                self._last = replace(chunk.progress, skipped=self._skipped, ranks=ranks)
                 yield from self._offer(chunk)
             elif self._follow or (not self._lockstep and (yield from _result(self._read(self._reader.has_unread())))):
                 reading = self._read_next(self._wait_s)
@@ -175,9 +188,14 @@ class StreamLoop:
                 return
 
     def _needs_empty_step(self, chunk: Chunk) -> Run[bool]:
+        if self._starts_at_end:
+            return True
         if not self._lockstep:
-            moved = any(offset != self._last.offsets.get(one, 0) for one, offset in chunk.progress.offsets.items())
-            return moved or self._skipped != self._last.skipped
+            last, now = self._last, chunk.progress
+            moved = any(offset != last.offsets.get(one, 0) for one, offset in now.offsets.items())
+            # A lag that this rank will never reduce would keep an alert firing.
+            has_stale_lag = any(last.lag(one) and not (one in now.offsets and now.lag(one)) for one in last.offsets)
+            return moved or has_stale_lag or self._skipped != last.skipped
         # Every rank steps while any partition has events, and then until it has as many steps as the others.
         progress, steps = yield from self._call(stored.applied(self._handle.engine))
         if self._steps.step < max(steps):

@@ -2,7 +2,7 @@
 
 The coroutines run on the client's event loop, and call the source on other threads. The reader lists the partitions in
 the background, so that a slow response delays no batch. It applies a new list only between batches, so that every batch
-is a contiguous range of each partition.
+is a contiguous range of each partition. `FileReader` and `KafkaReader` add the identities of their sources.
 """
 
 from __future__ import annotations
@@ -17,7 +17,9 @@ from typing import Any
 from paramserver.errors import Gone
 from paramserver.wire.offsets import Offsets, Partition, Progress, highest, in_order
 from paramserver.worker.api.streams.checks import check_advance, check_partitions
+from paramserver.worker.api.streams.patience import RETRY_S
 from paramserver.worker.api.streams.source import Source
+from paramserver.worker.api.streams.stored import RESET
 from paramserver.worker.concurrency.user_threads import run_in_thread
 
 log = logging.getLogger("paramserver")
@@ -44,6 +46,9 @@ def described(progress: Progress) -> str:
 
 
 class BatchReader:
+    kind = "custom"
+    """The kind of source that the positions record."""
+
     def __init__(self, source: Source, owns: Callable[[Partition], bool], *, size: int, skip_expired: bool) -> None:
         self._source, self._owns, self._size, self._skip_expired = source, owns, size, skip_expired
         self._offsets: dict[Partition, int] = {}
@@ -56,16 +61,31 @@ class BatchReader:
         self._lock = threading.Lock()
         """Keeps `close` from running during a read, which continues on its thread after a cancellation."""
         self._closed = False
+        self._carried = Progress()
+        """The offsets of other ranks' partitions that this rank's position must keep."""
+        self._applied = 0, Progress()
 
-    async def start(self, stored: Progress) -> None:
-        """Continue after `stored`, which covers all ranks."""
+    async def start(self, stored: Progress, own: Progress | None = None) -> None:
+        """Continue after `stored`, which covers all ranks. `own` is this rank's last position."""
+        self._carry(own, lambda one, _: not self._owns(one))
         self._offsets = {one: offset for one, offset in stored.offsets.items() if self._owns(one)}
         self._ends = {one: end for one, end in stored.ends.items() if self._owns(one)}
         await self._list()
         for partition, offset in self._offsets.items():
             if partition in self._ranges and offset > (end := self._ranges[partition].stop):
                 cause = f"{self._name(partition)} ends at offset {end}, but the model has already reached {offset}"
-                raise Gone(cause, "the partition was truncated or recreated; restore it, or train a new model")
+                raise Gone(cause, f"the partition was truncated or recreated; restore it, or {RESET}")
+
+    async def skip_to_end(self, stored: Progress) -> None:
+        """Pass the events of each partition that the model has not begun."""
+        await self._list_all()
+        self._offsets |= {
+            one: kept.stop for one, kept in self._ranges.items() if self._owns(one) and one not in stored.offsets
+        }
+
+    def note_applied(self, step: int, progress: Progress) -> None:
+        """Note that this rank's pushes before `step` are complete. Any thread may call this."""
+        self._applied = step, progress
 
     def close(self) -> None:
         with self._lock:
@@ -77,7 +97,7 @@ class BatchReader:
         clock = asyncio.get_running_loop().time
         deadline_s = clock() + wait_s
         self._list_in_background()
-        self._apply_list()
+        await self._update()
         starts, events = dict(self._offsets), dict[Partition, list[Any]]()
         while (missing := self._size - sum(map(len, events.values()))) > 0:
             try:
@@ -92,14 +112,17 @@ class BatchReader:
             if not advanced:
                 await asyncio.sleep(POLL_S)
         batch = _joined(events)
+        offsets = highest([self._carried.offsets, self._offsets])
         progress = Progress(
             source=self._source.name,
-            offsets=dict(self._offsets),
-            ends=highest([self._ends, self._offsets]),
+            kind=self.kind,
+            marks=self._carried.marks,
+            offsets=offsets,
+            ends=highest([self._ends, offsets]),
             starts={one: starts[one] for one in in_order(starts) if starts[one] != self._offsets[one]},
             events=len(batch),
         )
-        return Chunk(batch, progress)
+        return Chunk(batch, self._identified(progress))
 
     async def repeat(self, pending: Progress) -> Chunk:
         """Read an interrupted batch again. With `skip_expired`, the result is empty if that is no longer possible."""
@@ -114,15 +137,42 @@ class BatchReader:
 
     async def has_unread(self, offsets: Offsets | None = None) -> bool:
         """Return whether any partition has events after `offsets`. The default covers only this rank's partitions."""
-
-        def unread() -> bool:
-            if offsets is not None:
-                return self._lags(offsets, self._ranges)
-            return self._lags(self._offsets, filter(self._owns, self._ranges))
-
-        if not unread():
+        if await self._sees_unread(offsets):
+            return True
+        await self._list()
+        while not (unread := await self._sees_unread(offsets)) and self._is_failing():
+            await asyncio.sleep(RETRY_S)  # A partition that does not respond must not appear to be finished.
             await self._list()
-        return unread()
+        return unread
+
+    # --- what a kind of source may override
+
+    @property
+    def _list_s(self) -> float:
+        return LIST_S
+
+    def _is_failing(self) -> bool:
+        """Return whether the last list lacks news of a partition. The source raises an error after its timeout."""
+        return False
+
+    def _identified(self, progress: Progress) -> Progress:
+        return progress
+
+    async def _sees_unread(self, offsets: Offsets | None) -> bool:
+        if offsets is not None:
+            return self._lags(offsets, self._ranges)
+        return self._lags(self._offsets, filter(self._owns, self._ranges))
+
+    async def _update(self) -> None:
+        """Apply the newest list between two batches."""
+        self._apply_list()
+
+    # --- offsets
+
+    def _carry(self, own: Progress | None, is_needed: Callable[[Partition, int], bool]) -> None:
+        if own is not None:
+            offsets = {one: offset for one, offset in own.offsets.items() if is_needed(one, offset)}
+            self._carried = Progress(offsets=offsets, marks={one: own.marks[one] for one in offsets.keys() & own.marks})
 
     def _lags(self, offsets: Offsets, partitions: Iterable[Partition]) -> bool:
         ranges = self._ranges
@@ -136,6 +186,8 @@ class BatchReader:
         while unfinished := {one: offset for one, offset in offsets.items() if offset < stops[one]}:
             self._list_in_background()
             for partition, offset in unfinished.items():
+                if partition not in self._ranges and self._is_failing():
+                    continue
                 kept = self._ranges.get(partition, range(0))
                 if offset < kept.start or stops[partition] > kept.stop:
                     raise Gone(f"{self._name(partition)} has only the offsets from {kept.start} to {kept.stop}")
@@ -143,7 +195,9 @@ class BatchReader:
                 await asyncio.sleep(POLL_S)
             offsets |= unfinished
         batch = _joined(events)
-        if offsets != stops or pending.events not in (None, len(batch)):
+        # Release 0.12.0 also counted blank lines and tombstones.
+        lacks_only_those = not pending.kind and self.kind != BatchReader.kind and len(batch) < (pending.events or 0)
+        if offsets != stops or not (lacks_only_those or pending.events in (None, len(batch))):
             raise Gone(f"source {self._source.name!r} now has other events there, so it was compacted or rewritten")
         return batch
 
@@ -168,8 +222,8 @@ class BatchReader:
         """Raise the error of a read, unless skipping expired events resolves it."""
         before = dict(self._offsets)
         await self._list()
-        self._apply_list()
-        if all(self._offsets[one] == offset for one, offset in before.items()):
+        await self._update()
+        if all(self._offsets.get(one, offset) == offset for one, offset in before.items()):
             raise error
 
     # --- the list of partitions
@@ -181,12 +235,18 @@ class BatchReader:
         if began_s >= self._listed_s:  # A slow response in the background must not replace a newer one.
             self._ranges, self._listed_s = ranges, began_s
 
+    async def _list_all(self) -> None:
+        await self._list()
+        while self._is_failing():
+            await asyncio.sleep(RETRY_S)
+            await self._list()
+
     def _list_in_background(self) -> None:
         """Raise the error of the last listing, or start the next one if it is due."""
         if self._listing is not None and self._listing.done():
             finished, self._listing = self._listing, None
             finished.result()
-        if self._listing is None and asyncio.get_running_loop().time() >= self._listed_s + LIST_S:
+        if self._listing is None and asyncio.get_running_loop().time() >= self._listed_s + self._list_s:
             self._listing = asyncio.create_task(self._list())
             # The loop may end before it sees the error, and asyncio would then print it.
             self._listing.add_done_callback(lambda done: done.cancelled() or done.exception())
@@ -202,7 +262,7 @@ class BatchReader:
                     )
             self._expire(partition, kept.start)
             self._ends[partition] = kept.stop
-        for partition in self._offsets.keys() - self._ranges.keys():
+        for partition in () if self._is_failing() else self._offsets.keys() - self._ranges.keys():
             self._expire(partition, self._ends.get(partition, 0))
 
     def _expire(self, partition: Partition, first: int) -> None:

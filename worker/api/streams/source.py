@@ -15,6 +15,7 @@ class Source(Protocol):
 
     Attributes:
         name: Identifies the events. A model rejects a source with another name, because its offsets would not apply.
+            Give other data another name, because the stream cannot recognize it.
     """
 
     name: str
