@@ -37,12 +37,7 @@ _WAL, _SEND = "paramserver.consensus.storage.wal.wal:Wal", "paramserver.server.l
 EVENTS = (
     ("worker", "main", "Forward and backward pass are done", "torch:Tensor.backward"),
     ("worker", "main", "Gradient is checked and copied", f"{_TORCH}.optimizer.server_update:ServerUpdate._submit"),
-    (
-        "worker",
-        "lane writer",
-        "Gradient is sent",
-        "paramserver.worker.transport.lane_push_client:LanePushStream._one_sent",
-    ),
+    ("worker", "main", "Gradient is sent", "paramserver.worker.push.rank_streams:RankStreams.submit"),
     ("leader", "lane reader", "Last gradient is received", "paramserver.server.lanes.pushes:PushLane._received"),
     ("leader", "sum", "Sum and norm are computed", f"{_SHARD}.leader.run_sum:RunSum.__call__"),
     ("leader", "event loop", "Entry is proposed", f"{_SHARD}.leader.leader:ShardLeader.propose"),
@@ -53,7 +48,7 @@ EVENTS = (
     ("follower", "log", "Log is synced", f"{_WAL}.sync"),
     ("leader", "apply", "Entry is committed and applied", f"{_SHARD}.machine.machine:ShardMachine._update"),
     ("leader", "lane writer", "Weights are sent to both workers", _SEND),
-    ("worker", "event loop", "Weights are received and verified", "paramserver.worker.push.engine:Engine._finish"),
+    ("worker", "main", "Weights are received and verified", "paramserver.worker.push.engine:Engine._finish"),
     ("worker", "main", "Weights are in the module", f"{_TORCH}.optimizer.weights.transfer:WeightTransfer.copy_step"),
 )
 _times: dict[str, list[Any]] = {}

@@ -226,6 +226,8 @@ class Lane:
                 # twice the send timeout. If a client stops reading, the send timeout therefore fires first, and the
                 # client learns why it was disconnected.
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 2 * stall_ms)
+        self.bare = connection
+        """The socket without flow control."""
         self._connection = flow.controlled(connection, flow.LANE_BYTES)
         self.stall_ms = stall_ms
         self._prefix = bytearray(_PREFIX.size)

@@ -165,9 +165,10 @@ class TlsSocket:
         return sent
 
     def setsockopt(self, level: int, option: int, value: int | bytes) -> None:
-        # Ignore SO_RCVLOWAT, because the kernel would apply this low-water mark to the ciphertext, not the plaintext.
-        if (level, option) != (socket.SOL_SOCKET, socket.SO_RCVLOWAT):
-            self._connection.setsockopt(level, option, value)
+        # The kernel applies SO_RCVLOWAT to the ciphertext, of which OpenSSL may already hold almost one record.
+        if (level, option) == (socket.SOL_SOCKET, socket.SO_RCVLOWAT):
+            value = max(1, cast(int, value) - RECORD_BYTES)
+        self._connection.setsockopt(level, option, value)
 
     # --- Handshake steps
 

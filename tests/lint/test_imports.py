@@ -28,7 +28,7 @@ WRONG = {
     "consensus: simulation, runtime": ("consensus/storage", "paramserver.consensus.runtime"),
     "each package imports only": ("paramserver/server/rpc", "paramserver.worker.bundled.data"),
     "adapters: the frameworks": ("worker/adapters/shares", "paramserver.worker.adapters.keras"),
-    "the adapters import only": ("worker/adapters/jax", "paramserver.worker.transport.lane_push_client"),
+    "the adapters import only": ("worker/adapters/jax", "paramserver.worker.transport.lane_ports"),
     "PyTorch: the products": ("paramserver/worker/adapters/pytorch/common", "paramserver.worker.adapters.pytorch.run"),
     "Run: the loop": ("worker/adapters/pytorch/run/state", "paramserver.worker.adapters.pytorch.run.job.signals"),
     "server: node, services": ("paramserver/server/shard", "paramserver.server.rpc"),

@@ -2,9 +2,8 @@
 
 import pytest
 
-from paramserver.wire.frames import Hello, PushFrame
-from paramserver.worker.push.engine import Engine
-from paramserver.worker.push.group_step import GroupStep
+from paramserver.worker.push.rank_streams import RankStreams
+from paramserver.worker.push.shard_push import ShardPush
 
 NAME = "held_sum_not_sent_again"
 HAZARD = "35: a step is lost with a leader that is killed between sum and apply (S15)"
@@ -14,17 +13,18 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    hello, next_frame = Engine.hello, GroupStep.next_frame
+    hello, run_from = RankStreams.hello, ShardPush.run_from
 
-    def forgets_older_views(self: Engine, group: int) -> Hello:
-        if self._flight is not None and self._flight.control._view < self.lease.view:
-            self._flight.control._sums.clear()
+    def forgets_older_views(self, group):
+        push = self.pushers[group].push
+        if push is not None and push._contributions.control._view < self._lease.view:
+            push._contributions.control._sums.clear()
         return hello(self, group)
 
-    def skips_held(self: GroupStep) -> PushFrame | None:
-        while (frame := next_frame(self)) is not None and frame.block in self._control._sums:
-            pass
-        return frame
+    def skips_held(self, cursor, bytes_max):
+        while (found := run_from(self, cursor, 0)) is not None and found[0].block in self._contributions.control._sums:
+            cursor = found[2]
+        return found
 
-    monkeypatch.setattr(Engine, "hello", forgets_older_views)
-    monkeypatch.setattr(GroupStep, "next_frame", skips_held)
+    monkeypatch.setattr(RankStreams, "hello", forgets_older_views)
+    monkeypatch.setattr(ShardPush, "run_from", skips_held)

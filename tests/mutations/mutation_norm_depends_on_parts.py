@@ -15,10 +15,9 @@ IN_SUBPROCESSES = True
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    release = StepControl._release
+    whole_norm = StepControl._whole_norm
 
-    def with_sum_of_norms(self, view, norm):
-        is_computed = self._clips and not self._applied and norm >= 0
-        release(self, view, math.fsum(self._sums.values()) if is_computed else norm)
+    def sum_of_norms(self):
+        return norm if (norm := whole_norm(self)) < 0 else math.fsum(self._sums.values())
 
-    monkeypatch.setattr(StepControl, "_release", with_sum_of_norms)
+    monkeypatch.setattr(StepControl, "_whole_norm", sum_of_norms)

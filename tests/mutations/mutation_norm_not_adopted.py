@@ -14,12 +14,13 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    decide = StepControl._decide
+    decide = StepControl.decide
 
     def own_norm(self: StepControl) -> None:
         if not (self._submitted and self._clips and self._applied and self.norm >= 0):
             decide(self)
         elif self._sums and self.release is None:
-            self._release(ANY_VIEW, math.sqrt(math.fsum(norm * norm for norm in self._sums.values())))
+            self.release = ANY_VIEW, math.sqrt(math.fsum(norm * norm for norm in self._sums.values()))
+            self.changed()
 
-    monkeypatch.setattr(StepControl, "_decide", own_norm)
+    monkeypatch.setattr(StepControl, "decide", own_norm)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.worker.push import stream
+from paramserver.worker.push import pusher
 
 NAME = "push_ends_with_its_server"
 HAZARD = "32: the loss of one server ends the training"
@@ -13,5 +13,5 @@ IN_SUBPROCESSES = True
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    transient = stream.transient
-    monkeypatch.setattr(stream, "transient", lambda refusal: transient(refusal) and refusal.code != "UNAVAILABLE")
+    transient = pusher.transient
+    monkeypatch.setattr(pusher, "transient", lambda refusal: transient(refusal) and refusal.code != "UNAVAILABLE")

@@ -15,7 +15,7 @@ CAUGHT_BY = [
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     async def highest(self: AsyncEngine, lease: RankLease) -> tuple[int, bool]:
-        states = await self._puller.states(consistency=LINEARIZABLE)
+        states = await self.reader.puller.states(consistency=LINEARIZABLE)
         return max(state.clocks[lease.rank] for state in states.values()), False
 
     monkeypatch.setattr(AsyncEngine, "_first_step", highest)

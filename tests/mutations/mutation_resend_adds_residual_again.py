@@ -2,7 +2,7 @@
 
 import pytest
 
-from paramserver.worker.push.group_step import GroupStep
+from paramserver.worker.push.shard_push import ShardPush
 
 NAME = "resend_adds_residual_again"
 HAZARD = "31: a failover changes a compressed gradient (S12)"
@@ -12,13 +12,13 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    rewind = GroupStep.rewind
+    run_from = ShardPush.run_from
 
-    def encoding_again(self):
-        if self._feedback is not None:
-            for block, residual in self._feedback._sent.items():
-                self._feedback._left_out[self._layout.block_slice(block)] = residual
-        self._encoded.clear()
-        rewind(self)
+    def encoding_again(self, cursor, bytes_max):
+        source = self._contributions
+        for block in self.blocks.numbers if not cursor else ():
+            if source._encoded.pop(block, None) and source._feedback is not None:
+                source._feedback._left_out[source.layout.block_slice(block)] = source._feedback._sent[block]
+        return run_from(self, cursor, bytes_max)
 
-    monkeypatch.setattr(GroupStep, "rewind", encoding_again)
+    monkeypatch.setattr(ShardPush, "run_from", encoding_again)

@@ -16,7 +16,7 @@ from paramserver.admin.requests import Admin
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.lab.simulation.table_reference import ReferenceTable
 from paramserver.worker.checkpoint import files
-from paramserver.worker.push.row_step import RowStep
+from paramserver.worker.push.shard_push import ShardPush
 from tests.abandoning import abandon_push
 from tests.process.every_group import EveryGroupCluster
 from tests.process.small import SMALL
@@ -91,9 +91,9 @@ def test_partial_push_survives_checkpoint_and_is_completed(cluster, client, dens
     name = f"half {dense}"
     first, dying = (opened(client, name, paramserver.asp(), rank, dense=dense) for rank in (0, 1))
     count_up(first, 2)
-    next_frame = RowStep.next_frame
+    run_from = ShardPush.run_from
     with monkeypatch.context() as patch:
-        patch.setattr(RowStep, "next_frame", lambda self: None if self._number else next_frame(self))
+        patch.setattr(ShardPush, "run_from", lambda self, *at: None if self.blocks.position else run_from(self, *at))
         push(dying)
         abandon_push(dying)
 

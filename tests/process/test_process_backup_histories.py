@@ -21,7 +21,7 @@ from paramserver.errors import DeadlineExceeded, Gone
 from paramserver.lab.cluster import ServerOptions
 from paramserver.lab.simulation.unattended.history import BLOCKS, DELETE, MODES, STEP, WITH_TABLES, WRITE, History, Job
 from paramserver.worker.checkpoint import files
-from paramserver.worker.push.row_step import RowStep
+from paramserver.worker.push.shard_push import ShardPush
 from tests.abandoning import abandon_push
 from tests.process.every_group import EveryGroupCluster
 from tests.sampling import sample
@@ -76,7 +76,7 @@ def draw_kinds(seed):
 
 def die_in_step(job, tick, cluster, monkeypatch):
     """Send a step to only one data group, and close the workers."""
-    model, next_frame = job.client.describe(job.name).model, RowStep.next_frame
+    model, run_from = job.client.describe(job.name).model, ShardPush.run_from
 
     def rows_version():
         blocks = status.block_states(cluster.statuses(blocks=True), model)
@@ -84,7 +84,7 @@ def die_in_step(job, tick, cluster, monkeypatch):
 
     before = rows_version()
     with monkeypatch.context() as patch:
-        patch.setattr(RowStep, "next_frame", lambda self: None if self._number else next_frame(self))
+        patch.setattr(ShardPush, "run_from", lambda self, *at: None if self.blocks.position else run_from(self, *at))
         job.start_step(tick)
         for rank in job.ranks:
             abandon_push(rank)

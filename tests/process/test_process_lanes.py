@@ -113,9 +113,7 @@ def test_lane_faults_leave_weights_bit_identical(
         return real(host, LaneOffer(proxy_port, offer.key), timeout_s=timeout_s)
 
     monkeypatch.setattr(lanes, "connect", detour)
-    monkeypatch.setattr(
-        "paramserver.worker.transport.lane_push_client.BREAKS_MAX", math.inf
-    )  # Each fault must meet a lane.
+    monkeypatch.setattr("paramserver.worker.transport.lane_ports.BREAKS_MAX", math.inf)  # Each fault must meet a lane.
     try:
         with paramserver.connect(cluster.endpoints, timeout=PATIENT_S) as client:
             zeros = {"w": np.zeros(ELEMENTS, np.float32)}

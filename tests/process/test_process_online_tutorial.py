@@ -20,22 +20,22 @@ ROOT = Path(__file__).parents[2]
 EXAMPLE = ROOT / "examples" / "online_learning" / "clicks.py"
 DIES_IN_A_PUSH = """
 import os, runpy, sys
-from paramserver.worker.push.row_step import RowStep
+from paramserver.worker.push.shard_push import ShardPush
 
-next_frame, handle_answer, fatal = RowStep.next_frame, RowStep.handle_answer, []
+run_from, handle, fatal = ShardPush.run_from, ShardPush.handle, []
 
-def only_to_the_first_group(self):
+def only_to_the_first_group(self, *at):
     if not fatal and os.path.exists(os.environ["DIE"]):
         fatal.append(self.step + 1)
-    return None if self._number and self.step in fatal else next_frame(self)
+    return None if self.blocks.position and self.step in fatal else run_from(self, *at)
 
 def die_when_applied(self, frame):
     if self.step in fatal:
         os.remove(os.environ["DIE"])
         os.kill(os.getpid(), 9)
-    return handle_answer(self, frame)
+    return handle(self, frame)
 
-RowStep.next_frame, RowStep.handle_answer = only_to_the_first_group, die_when_applied
+ShardPush.run_from, ShardPush.handle = only_to_the_first_group, die_when_applied
 sys.argv.pop(0)
 runpy.run_path(sys.argv[0], run_name="__main__")
 """

@@ -26,7 +26,7 @@ from paramserver.v1.standard.health_pb2 import HealthCheckRequest, HealthCheckRe
 from paramserver.v1.standard.health_pb2_grpc import HealthStub
 from paramserver.v1.standard.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
 from paramserver.wire.methods import Method
-from paramserver.worker.push.row_step import RowStep
+from paramserver.worker.push.shard_push import ShardPush
 from tests.abandoning import abandon_push
 from tests.docs.protocol_vectors import VECTORS
 from tests.process.node_helpers import NodeError, driven, needs_node, run_main
@@ -150,8 +150,8 @@ def test_a_read_of_a_synchronous_model_has_one_version(cluster, client, node, mo
     model = client.model("steps", zeros, optimizer=SGD, initial=zeros, tables=tables, rank=0, block_bytes=4096)
     step = {"w": zeros["w"] - 1}, {"ids": (KEYS, np.full((len(KEYS), 1), -1, np.float32))}
     model.push(step[0], rows=step[1]).result()
-    send = RowStep.next_frame
-    monkeypatch.setattr(RowStep, "next_frame", lambda self: None if self._number else send(self))
+    send = ShardPush.run_from
+    monkeypatch.setattr(ShardPush, "run_from", lambda self, *at: None if self.blocks.position else send(self, *at))
     model.push(step[0], rows=step[1])
     abandon_push(model)
     first = client.describe("steps").shards[0].group

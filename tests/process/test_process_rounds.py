@@ -20,7 +20,7 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.processes.child import Child
 from paramserver.processes.ports import ReservedPorts
 from paramserver.wire.frames import PushKind
-from paramserver.worker.push.stream import GroupPusher
+from paramserver.worker.push.pusher import GroupPusher
 from paramserver.worker.types.tensors import Tensors
 from tests.compat.archives import unpack
 from tests.process.raw_client import LONG_LEASE
@@ -230,7 +230,7 @@ def test_replay_is_exact_for_round_that_lost_member_midway(cluster: Cluster, mon
         stream, unreachable = GroupPusher._stream, cut_off.groups[-1]
 
         async def broken(self: GroupPusher, *way: Any) -> None:
-            if self._owner is cut_off._engine and self.group == unreachable:
+            if self._owner is cut_off._engine.streams and self.group == unreachable:
                 raise Refusal.from_detail("UNAVAILABLE", "no way", None)
             await stream(self, *way)
 

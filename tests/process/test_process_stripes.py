@@ -6,7 +6,7 @@ import pytest
 import paramserver
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.api.model.model import steps_of
-from paramserver.worker.push.engine import Engine
+from paramserver.worker.push.missing_weights import MissingWeights
 from paramserver.worker.transport.this_host import on_this_host
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
@@ -72,15 +72,26 @@ def test_local_update_follows_scheduled_learning_rate(cluster, caplog):
         assert "did not match" not in caplog.text
 
 
+def groups_read_nearby(monkeypatch):
+    """Return a set that collects the groups whose weights a step reads from a follower."""
+    groups, pull = set(), MissingWeights._pull_nearby
+
+    def recorded(self, flight, shard):
+        groups.update(group for group, one in flight.shards.items() if one is shard)
+        return pull(self, flight, shard)
+
+    monkeypatch.setattr(MissingWeights, "_pull_nearby", recorded)
+    return groups
+
+
 def test_weights_from_local_follower_are_correct(cluster, monkeypatch):
     """Each server in turn counts as local, so local followers exist wherever the leaders are. The client reads from
     those followers and gets the same weights as a worker that computes the update itself.
     """
     local_addresses = set()
-    monkeypatch.setattr(Engine, "nearby_bytes_min", 0)
+    monkeypatch.setattr(MissingWeights, "nearby_bytes_min", 0)
     monkeypatch.setattr("paramserver.worker.api.client.client.on_this_host", lambda addresses: local_addresses)
-    groups, fetch = set(), Engine._fetch_nearby
-    monkeypatch.setattr(Engine, "_fetch_nearby", lambda self, *given: groups.add(given[1]) or fetch(self, *given))
+    groups = groups_read_nearby(monkeypatch)
     with paramserver.connect(cluster.endpoints, timeout=100) as client:
         client._find_local_servers()
         model, reference = opened(client, "nearby"), opened(client, "far", local_update=True)
@@ -103,12 +114,11 @@ def test_weights_from_local_follower_are_correct(cluster, monkeypatch):
 
 def test_local_reads_work_with_more_groups_than_servers(monkeypatch):
     """The model just reaches the size threshold for local reads. All three of its groups are read locally."""
-    monkeypatch.setattr(Engine, "nearby_bytes_min", sum(array.nbytes for array in INITIAL.values()))
+    monkeypatch.setattr(MissingWeights, "nearby_bytes_min", sum(array.nbytes for array in INITIAL.values()))
     with Cluster(1, options=ServerOptions(flags=(*SMALL.flags, *CALM, "--groups", "3"))) as single_node:
         with paramserver.connect(single_node.endpoints, timeout=100) as client:
             monkeypatch.setattr(client._replicas, "has_local_follower", lambda *_: True)
-            groups, fetch = set(), Engine._fetch_nearby
-            monkeypatch.setattr(Engine, "_fetch_nearby", lambda *given: groups.add(given[2]) or fetch(*given))
+            groups = groups_read_nearby(monkeypatch)
             train(opened(client, "many groups"), 2)
             assert len(groups) == 3
 

@@ -10,7 +10,7 @@ import paramserver
 from paramserver import errors
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.checkpoint import files, save
-from paramserver.worker.push.stream import GroupPusher
+from paramserver.worker.push.pusher import GroupPusher
 from tests.abandoning import abandon_push
 from tests.process.every_group import EveryGroupCluster
 from tests.process.small import SMALL
@@ -119,7 +119,9 @@ def test_an_unfinished_step_is_saved_as_the_step_before(clusters, clients, tmp_p
         train(model, 5)
         submit, rows, late = GroupPusher.submit, rows_of(model), source.describe("ended").shards[1].group
         with monkeypatch.context() as patch:
-            patch.setattr(GroupPusher, "submit", lambda self, step: None if self.group == late else submit(self, step))
+            patch.setattr(
+                GroupPusher, "submit", lambda self, push, **_: None if self.group == late else submit(self, push)
+            )
             model.push_pull(DENSE, rows=rows)
             abandon_push(model)
             source.model("ended").pull(["a", "c"], min_version=6)

@@ -56,7 +56,7 @@ def cluster(tls_dir: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         for name, value in environment(files(tls_dir / "good", CLIENT)).items():
             patch.setenv(name, value)
         # A brief server stall must not close a lane.
-        patch.setattr("paramserver.worker.transport.lane_push_client.CONNECT_S", 30.0)
+        patch.setattr("paramserver.worker.transport.lane_ports.CONNECT_S", 30.0)
         options = ServerOptions(flags=(*SMALL.flags, "--require-tls", *flags(files(tls_dir / "good", HOST))))
         with Cluster(folder=tmp_path_factory.mktemp("secured"), options=options) as running:
             running.await_leaders(range(4))

@@ -15,7 +15,7 @@ from paramserver.cli.cluster.backup import ProgressLines
 from paramserver.lab.simulation.unattended.programs import sleep
 from paramserver.server.shard.machine.tables.alarms import overflows
 from paramserver.worker.checkpoint import files
-from paramserver.worker.push.row_step import RowStep
+from paramserver.worker.push.shard_push import ShardPush
 from paramserver.worker.tables.applied_rows import APPLIED_KEY
 from tests.abandoning import abandon_push
 from tests.process.every_group import divide_all_tables
@@ -89,17 +89,17 @@ class RandomModel:
 
     def push_partly(self, client, draw):
         """Let each rank's next push reach a random choice of the data groups, but not all."""
-        next_frame = RowStep.next_frame
+        run_from = ShardPush.run_from
         for rank in range(self.ranks):
             with self.open(client, rank) as model:
                 shards = range(len(client.describe(self.name).shards))
                 chosen = draw.choice(shards, draw.integers(min(1, len(shards) - 1), len(shards)), replace=False)
                 reached = {(BLOCKS if self._dense else 0) + part for part in chosen}
 
-                def some_frames(step, reached=reached):
-                    return next_frame(step) if reached & set(step.unacknowledged) else None
+                def some_frames(step, *at, reached=reached):
+                    return run_from(step, *at) if reached & set(step.unacknowledged) else None
 
-                with patch.object(RowStep, "next_frame", some_frames):
+                with patch.object(ShardPush, "run_from", some_frames):
                     self.push(model)
                     abandon_push(model)
                     sleep(0.2)

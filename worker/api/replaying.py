@@ -29,9 +29,9 @@ from paramserver.wire.block_runs import blocks_in
 from paramserver.wire.frames import PushKind
 from paramserver.worker.cluster.catalogue import Round, RoundMember
 from paramserver.worker.device.arrays import on_host
+from paramserver.worker.push.contributions import Contributions
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.gradients import GradientPreparer, Norms
-from paramserver.worker.push.group_step import GroupStep
 from paramserver.worker.push.round_buffers import Buffers, prepare_round
 from paramserver.worker.types.spec import Spec, gradient_codec_of
 from paramserver.worker.types.tensors import Tensors
@@ -174,17 +174,11 @@ def _sent(layout: Layout, codec: Codec, contributed: Mapping[str, Any], number: 
     taken, prepared = prepare_round(GradientPreparer(layout, codec, Norms()), delta, buffers, number)
     if taken.kind is PushKind.SKIP:
         return None
-    sent = GroupStep(
-        step=number,
-        blocks=range(layout.trained_blocks),
-        layout=layout,
-        kind=taken.kind,
-        gradient=taken.gradient,
-        weights=None,
-        codec=codec,
-    )
-    frames = iter(sent.next_frame, None)
-    return _Sent([received(one.codec, one.payload, layout.block_elements(one.block)) for one in frames], prepared)
+    source, blocks = Contributions(layout, number, taken.kind, taken.gradient, StepControl(layout), codec), []
+    for block in range(layout.trained_blocks):
+        sent = source.of_block(block, layout.block_slice(block), want_weights=False)
+        blocks.append(received(sent.codec, sent.payload, layout.block_elements(block)))
+    return _Sent(blocks, prepared)
 
 
 def _average_buffers(layout: Layout, block: int, parts: list[tuple[_Sent, int]], after: Tensors) -> None:

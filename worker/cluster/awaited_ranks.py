@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from pathlib import Path
 
 from paramserver.common import wait_notes
@@ -44,40 +44,40 @@ class AwaitedRanks:
         stragglers: Callable[[], Awaitable[Collection[int]]],
     ) -> None:
         """`stragglers` returns the awaited ranks that the servers do not report."""
-        self._first_s, self._stragglers = first_s, stragglers
+        self.first_s, self._stragglers = first_s, stragglers
         self.launcher_session: Path | None = None
         """The session file beside which the launcher expects a note about the awaited ranks, if any."""
         self._noted = False
+        self.is_idle = True
+        """Whether the end of a step needs no call of `stop`."""
         self._network, self._addresses, self._model = network, addresses, model
         self._task: asyncio.Task[None] | None = None
         self.text = ""
         """A description such as "waiting for rank 3 (gpu-1-40211)". It is empty unless the servers have named a rank.
         """
 
-    @contextlib.contextmanager
-    def watching(self) -> Iterator[None]:
-        """Keep `text` up to date while the caller waits on the event loop. A short wait sends no query."""
-        self.text = ""
-        timer = asyncio.get_running_loop().call_later(self._first_s, self._start)
-        try:
-            yield
-            self._note(())  # After a timeout, the note remains for the launcher.
-        finally:
-            timer.cancel()
-            if self._task is not None:
-                self._task.cancel()
-                self._task = None
+    def start(self) -> None:
+        """Keep `text` up to date. Call this when a wait has lasted `first_s`."""
+        if self._task is None:
+            self.text, self.is_idle = "", False
+            self._task = asyncio.create_task(self._watch())
+
+    def stop(self, is_done: bool) -> None:
+        """End the queries. Unless the step is done, the note remains for the launcher."""
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+        if is_done:
+            self._note(())
+            self.text, self.is_idle = "", True
 
     def _note(self, ranks: Collection[int]) -> None:
         if self.launcher_session is not None and (ranks or self._noted):
             wait_notes.write(self.launcher_session, ranks)
             self._noted = bool(ranks)
 
-    def _start(self) -> None:
-        self._task = self._task or asyncio.create_task(self._watch())
-
     async def _watch(self) -> None:
-        waited_s, logged = self._first_s, ""
+        waited_s, logged = self.first_s, ""
         while True:
             statuses = await asyncio.gather(*(status_of(self._network, one) for one in self._addresses()))
             self.text, found = "", awaited(statuses).get(self._model)

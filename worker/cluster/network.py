@@ -17,8 +17,7 @@ from typing import Any
 from paramserver.common.errors import Reason, Refusal
 from paramserver.wire.frames import BlockFrame
 from paramserver.worker.cluster.discovery import Cluster
-from paramserver.worker.transport.lane_push_client import LanePushStream
-from paramserver.worker.transport.network import Method, Network, PreparesLookups, PushMethod, PushStream
+from paramserver.worker.transport.network import Method, Network, PreparesLookups, PushCall, PushMethod
 
 LOOK_AGAIN_MS = 3000
 """The delay before the client retries the announcement stream of a foreign server."""
@@ -52,9 +51,9 @@ class ClusterNetwork:
         except Refusal as refusal:
             raise self._judged(address, refusal) from None
 
-    def push(self, address: str, method: PushMethod) -> PushStream:
+    def push(self, address: str, method: PushMethod) -> PushCall:
         self._check(address)
-        return _Stream(self._network.push(address, method), self, address)
+        return _Call(self._network.push(address, method), self, address)
 
     async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
         self._check(address)
@@ -129,20 +128,21 @@ class ClusterNetwork:
         return Refusal(Reason.NOT_READY, f"{address} is temporarily skipped: {refusal.message}")
 
 
-class _Stream:
-    """A push stream that passes the errors of `receive` through `ClusterNetwork`. Frames are sent directly."""
+class _Call:
+    """A `PushCall` that passes the errors of `read` through `ClusterNetwork`."""
 
-    def __init__(self, stream: PushStream, network: ClusterNetwork, address: str) -> None:
-        self._stream = stream
+    def __init__(self, call: PushCall, network: ClusterNetwork, address: str) -> None:
+        self._call = call
         self._network = network
         self._address = address
-        self.send = stream.send
-        self.cancel = stream.cancel
-        self.lane = stream if isinstance(stream, LanePushStream) else None
-        """The stream itself, if it may use a data connection."""
+        self.lane_port, self.write, self.cancel = call.lane_port, call.write, call.cancel
 
-    async def receive(self) -> BlockFrame | None:
+    @property
+    def run_bytes(self) -> int:
+        return self._call.run_bytes
+
+    async def read(self) -> bytes | None:
         try:
-            return await self._stream.receive()
+            return await self._call.read()
         except Refusal as refusal:
             raise self._network._judged(self._address, refusal) from None

@@ -14,6 +14,7 @@ from paramserver.errors import ProtocolError
 from paramserver.model.layout import Layout
 from paramserver.numerics.codecs import Codec, Encoded, Values, decode, received
 from paramserver.wire.frames import BlockFrame
+from paramserver.wire.runs import BlockReply
 from paramserver.worker.pull.destination import HeldBlocks
 
 
@@ -24,37 +25,41 @@ class ChecksumMismatch(ProtocolError):
 
 
 def copy_block(frame: BlockFrame, layout: Layout, target: Values | HeldBlocks, codec: Codec = Codec.FP32) -> None:
-    """Verify a block that must be in `codec`, and decode it into its position in the flat `target`.
+    """Verify a pulled block that must be in `codec`, and store it. Raises ChecksumMismatch or ProtocolError."""
+    check_block(frame.block, frame.version, frame, layout, codec)
+    store_block(frame.block, frame, layout, target)
 
-    An `Encoded` target receives the bytes without decoding. A `HeldBlocks` target keeps only a reference to them.
 
-    Raises:
-        ChecksumMismatch: The bytes are corrupt.
-        ProtocolError: The codec or the size is wrong.
-    """
-    if layout.holds_buffers(frame.block):
-        codec = Codec.FP32
-    if frame.codec is not codec:
+def check_block(block: int, version: int, arrived: BlockFrame | BlockReply, layout: Layout, codec: Codec) -> None:
+    """Raise ChecksumMismatch if a block's bytes are corrupt, or ProtocolError if they are not in `codec`."""
+    if block >= layout.trained_blocks:
+        codec = Codec.FP32  # The block holds buffers.
+    if arrived.codec is not codec:
         # Weights in another codec would not be bit-identical to the weights that the other ranks use, or that this rank
         # would use after a restart.
         raise ProtocolError(
-            f"block {frame.block} from a server: {frame.codec.name}, where {codec.name} was asked for",
+            f"block {block} from a server: {arrived.codec.name}, where {codec.name} was asked for",
             "check that every server runs a version that supports this codec",
         )
-    if crc32c(frame.payload) != frame.crc:
-        raise ChecksumMismatch(
-            f"block {frame.block} at version {frame.version} arrived corrupted", "it is requested again"
-        )
+    if crc32c(arrived.payload) != arrived.crc:
+        raise ChecksumMismatch(f"block {block} at version {version} arrived corrupted", "it is requested again")
+
+
+def store_block(block: int, arrived: BlockFrame | BlockReply, layout: Layout, target: Values | HeldBlocks) -> None:
+    """Decode a verified block into its position in the flat `target`. Raises ProtocolError if its size is wrong."""
     try:
-        put_block(frame.block, frame.payload, layout, target, codec)
+        put_block(block, arrived.payload, layout, target, arrived.codec)
     except Refusal as refusal:
-        raise ProtocolError(f"block {frame.block} from a server: {refusal.message}") from None
+        raise ProtocolError(f"block {block} from a server: {refusal.message}") from None
 
 
 def put_block(
     block: int, payload: memoryview | bytes, layout: Layout, target: Values | HeldBlocks, codec: Codec
 ) -> None:
-    """Like `copy_block`, but without verifying a checksum. Raises `Refusal` if the size is wrong."""
+    """Store a block's payload in the flat `target`. Raises `Refusal` if the size is wrong.
+
+    An `Encoded` target receives the bytes without decoding. A `HeldBlocks` target keeps only a reference to them.
+    """
     elements = layout.block_elements(block)
     if isinstance(target, HeldBlocks):
         target.blocks[block] = received(codec, payload, elements)

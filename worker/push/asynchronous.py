@@ -14,30 +14,30 @@ least 7 pushes of every rank.
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
-from functools import cached_property, partial
-from typing import Any
+from functools import partial
+from typing import cast
 
 from paramserver.common.listing import listed
-from paramserver.errors import ParameterServerError, ProtocolError, StepPassed
+from paramserver.errors import ProtocolError, StepPassed
 from paramserver.model import clocks
 from paramserver.model.spec import Mode
 from paramserver.numerics.norms import SKIPPED
 from paramserver.numerics.tables.keys import Hashes
-from paramserver.wire.frames import BUNDLE_BLOCKS_MAX, BUNDLE_BYTES_MAX, BlockFrame, BlockStatus, PushFrame, PushKind
+from paramserver.wire.frames import PushKind
+from paramserver.wire.previous_release import BUNDLE_BLOCKS_MAX, BUNDLE_BYTES_MAX
+from paramserver.wire.runs import Reply
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.pull.puller import PulledBlock, PullTarget
 from paramserver.worker.pull.recent import Arrived, mark
+from paramserver.worker.push.arrivals import Arrivals
+from paramserver.worker.push.contributions import Contributions
 from paramserver.worker.push.control import StepControl
-from paramserver.worker.push.diagnostics import ABSENT_HINT
-from paramserver.worker.push.direct import TIMEOUT_S_MIN, DirectPusher, DirectTask
+from paramserver.worker.push.diagnostics import ABSENT_HINT, ranges
 from paramserver.worker.push.engine import Engine
-from paramserver.worker.push.flight import StepInFlight, Submitted
-from paramserver.worker.push.group_step import GroupStep, ranges
-from paramserver.worker.push.row_step import RowStep
-from paramserver.worker.push.stream import GroupPusher
+from paramserver.worker.push.shard_push import ACKNOWLEDGING, ShardBlocks, ShardPush
+from paramserver.worker.push.step_in_flight import StepInFlight
 from paramserver.worker.tables.applied_rows import AppliedRows
 from paramserver.worker.tables.gradient import Payloads, RowGradient
 from paramserver.worker.tables.lookup import LookupResult
@@ -45,54 +45,31 @@ from paramserver.worker.transport.retry import TIMEOUT_S_MAX, Budget
 from paramserver.worker.types.consistency import ANY, Consistency
 
 
-class AsyncGroupStep(GroupStep):
-    """One Raft group's blocks of an asynchronous step.
+class AsyncShardPush(ShardPush):
+    """One group's blocks of an asynchronous step. `seen` has the version and clocks of each acknowledged block."""
 
-    `base_version` is the version of block 0 when the rank last read it. `seen` stores the version and clocks from each
-    block's acknowledgement.
-    """
-
-    def __init__(self, *, rank: int, base_version: int | None, **step: Any) -> None:
-        super().__init__(**step)
+    def __init__(self, blocks: ShardBlocks, contributions: Contributions, arrivals: Arrivals, rank: int) -> None:
+        super().__init__(blocks, contributions, arrivals)
         self._rank = rank
-        self._base_version = base_version
         self.seen: dict[int, PulledBlock] = {}
 
-    def next_frame(self) -> PushFrame | None:
-        frame = super().next_frame()
-        if frame is not None and not frame.block:
-            frame.base_version = self._base_version
-        return frame
-
-    def _check_version(self, frame: BlockFrame) -> None:
-        acknowledges = frame.status in (BlockStatus.APPLIED, BlockStatus.DUPLICATE)
-        if not acknowledges or len(frame.clocks) != self._layout.spec.ranks or frame.clocks[self._rank] <= self.step:
-            raise ProtocolError(f"a server responded to step {self.step} with {frame.status.name} at {frame.clocks}")
-        if frame.clocks[self._rank] > self.step + 1:
+    def _check_version(self, reply: Reply, numbers: Sequence[int]) -> None:
+        ranks = self._contributions.layout.spec.ranks
+        if reply.status not in ACKNOWLEDGING or len(reply.clocks) != ranks or reply.clocks[self._rank] <= self.step:
+            raise ProtocolError(f"a server responded to step {self.step} with {reply.status.name} at {reply.clocks}")
+        if reply.clocks[self._rank] > self.step + 1:
             raise StepPassed(
-                f"block {frame.block} has {frame.clocks[self._rank]} steps of rank {self._rank}, but this process "
+                f"block {reply.block} has {reply.clocks[self._rank]} steps of rank {self._rank}, but this process "
                 f"pushed step {self.step}",
                 "check that no other process uses this rank, then restart this worker to resume at the rank's step",
             )
-        if frame.block in self._unacknowledged:
-            self.seen[frame.block] = PulledBlock(frame.version, clocks=frame.clocks)
-
-
-class AsyncRowStep(AsyncGroupStep, RowStep):
-    """An `AsyncGroupStep` for a model with embedding tables."""
+        state = PulledBlock(reply.version, clocks=reply.clocks)
+        self.seen.update(dict.fromkeys(self.unacknowledged.intersection(numbers), state))
 
 
 class AsyncEngine(Engine):
     _base_version: int | None = None
     _applied_rows: AppliedRows | None = None
-    _direct: DirectPusher | None = None
-    """The pusher of a model that one group stores."""
-
-    def _new_pusher(self, group: int) -> GroupPusher:
-        if len(self.model.shards) > 1:
-            return super()._new_pusher(group)
-        self._direct = DirectPusher(group, network=self._network, routes=self._routes, owner=self)
-        return self._direct
 
     async def _first_step(self, lease: RankLease) -> tuple[int, bool]:
         """Return this rank's clock, and whether some blocks or rows are ahead of it.
@@ -116,76 +93,47 @@ class AsyncEngine(Engine):
     def can_hold(self) -> bool:
         return False
 
-    def _group_step(self, number: int, **step: Any) -> GroupStep:
-        step |= {"rank": self._held().rank, "base_version": self._base_version}
-        part = AsyncRowStep(number=number, **step) if self.model.parts else AsyncGroupStep(**step)
-        control: StepControl = step["control"]
-        part.fits_bundle = self._fits_bundle(number, control)
+    def _shard_pushes(self, contributions: Contributions, arrivals: Arrivals) -> dict[int, ShardPush]:
+        shards: dict[int, ShardPush] = {}
+        rank, control = self._held().rank, contributions.control
+        for group, blocks in self._shards.items():
+            shard = shards[group] = AsyncShardPush(blocks, contributions, arrivals, rank)
+            shard.base_version, shard.is_one_entry = self._base_version, _fits_one_entry(blocks, control)
         # With several groups, the position must be durable before any of them applies the push.
-        if part.fits_bundle and control.position is not None and len(self.model.shards) == 1:
-            part.position = self.positions.record(part.step, control.position).value
-            part.store_position = partial(self.positions.store, part.step)
-        return part
+        if control.position and len(shards) == 1 and shard.is_one_entry and self.positions.fits_run(control.position):
+            shard.position = self.positions.record(shard.step, control.position).value
+            shard.store_position = self._store_position_apart
+        return shards
 
-    def _fits_bundle(self, number: int, control: StepControl) -> bool:
-        """Return whether the step is complete, and its share for the shard at `number` fits into one log entry."""
-        if control.rows is None or (control.position is not None and not self.positions.fits_bundle(control.position)):
-            return False
-        rows = control.rows[number] if control.rows else ()
-        return len(rows) <= 1 and (len(rows[0][0]) if rows else 0) <= self._room_for_rows[number]
+    def _store_position_apart(self) -> None:
+        """Store the position before the push after all, for a leader of 0.12.0 that accepts no bundles."""
 
-    @cached_property
-    def _room_for_rows(self) -> list[int]:
-        """The bytes that each shard's dense blocks leave in a bundle. It is negative if they do not fit."""
-        return [
-            BUNDLE_BYTES_MAX - 4 * self.layout.elements_in(shard.numbers) if shard.count < BUNDLE_BLOCKS_MAX else -1
-            for shard in self.model.shards
-        ]
+        async def store(flight: StepInFlight) -> None:
+            await self.positions.store(flight.step)
+            for shard in flight.shards.values():
+                shard.position = b""
+            self.streams.wake()
 
-    # --- steps that bypass the event loop
-
-    def pushes_directly(self, control: StepControl, budget: Budget) -> bool:
-        """Return whether to pass this step to `begin_directly`. Any thread may call this."""
-        ready = self._direct is not None and self._direct.is_ready and self._failure is None
-        return ready and budget.timeout_s >= TIMEOUT_S_MIN and self._fits_bundle(0, control)
-
-    def begin_directly(self, step: Submitted, task: DirectTask[Any]) -> None:
-        """Like `begin`, on the script's thread. `task` completes with the step (see `direct.py`)."""
-        pusher = self._direct
-        assert pusher is not None
-        flight = self._new_flight(pusher.new_outcome(), *step)
-        task.flight, task.end_step = flight, self._finish
-        pusher.send(flight.parts[pusher.group], task, partial(self._enter, flight))
-
-    def _fail_flight(self, error: ParameterServerError) -> None:
-        if self._direct is not None:
-            self._direct.adopt()
-        super()._fail_flight(error)
+        if self.flight is not None:
+            self._loop.call_soon_threadsafe(self._spawn, self.flight, "position", store)
 
     # --- the end of a step
 
     async def _fetch(self, flight: StepInFlight, missing: Collection[int] | None) -> None:
-        try:
-            if flight.tensors is not None:
-                got = await self.reader.puller.pull(
-                    self._want(flight.step + 1, self.reader.seen), flight.tensors.flat, missing
-                )
-                self._finish(flight, got)
-        except ParameterServerError as error:
-            self._fail(error)
+        assert flight.tensors is not None
+        got = await self.reader.puller.pull(self._want(flight.step + 1, self.reader.seen), flight.tensors.flat, missing)
+        for shard in _async_shards(flight):
+            shard.seen |= {block: got[block] for block in shard.missing}
 
-    def _finish(self, flight: StepInFlight, pulled: dict[int, PulledBlock] | None = None) -> None:
+    def _record(self, flight: StepInFlight) -> None:
         got: dict[int, PulledBlock] = {}
-        for part in flight.parts.values():
-            assert isinstance(part, AsyncGroupStep)
-            got |= part.seen
-        got |= pulled or {}
+        for shard in _async_shards(flight):
+            got |= shard.seen
         self._note(got, with_weights=flight.tensors is not None)
         self.step, flight.version = flight.step + 1, min(got.values()).version
-        self.norm = SKIPPED if part.kind is PushKind.SKIP else flight.control.norm
+        self.norm = SKIPPED if flight.contributions.kind is PushKind.SKIP else flight.control.norm
         if flight.tensors is not None:
             mark(flight.tensors, {block: one for block, one in got.items() if block < self.layout.blocks} or got)
-        self._complete(flight)
 
     def _note(self, got: dict[int, PulledBlock], *, with_weights: bool) -> None:
         seen = [one.clocks for one in got.values()]
@@ -206,17 +154,13 @@ class AsyncEngine(Engine):
 
     async def read_rows(self, hashes: Sequence[Hashes], want: PullTarget | None) -> LookupResult:
         self.check()
-        flight, found = self._flight, None
+        flight, found = self.flight, None
         if want is None and flight is not None and self.in_flight and flight.control.rows is not None:
             # The servers hold the lookup until they have applied the push, so both take one round trip.
             found = await self.reader.rows.read_ahead(
-                hashes, self._want(flight.step + 1), partial(self._pushed, flight)
+                hashes, self._want(flight.step + 1), partial(self._until_over, flight)
             )
         return self.note_rows(found or await self.reader.rows.read(hashes, self.rows_target(want)))
-
-    async def _pushed(self, flight: StepInFlight) -> None:
-        await asyncio.wait([flight.done])
-        self.check()
 
     def rows_target(self, want: PullTarget | None) -> PullTarget:
         if want is None:
@@ -245,7 +189,7 @@ class AsyncEngine(Engine):
         """Pull the current state of each block, with the pushes that this rank's next step needs."""
         self.check()
         self.reader.check_version(version)
-        if self._flight is not None and self.in_flight and self._flight.control.rows is not None:
+        if self.flight is not None and self.in_flight and self.flight.control.rows is not None:
             await self.wait(Budget(TIMEOUT_S_MAX, "push"))  # The pull's own timeout ends this wait.
         want = replace(self._want(self.step, min_version or 0, consistency), newer_than=if_newer_than)
         if (got := await self.reader.pull_current(tensors, want, blocks)) is None:
@@ -277,3 +221,15 @@ class AsyncEngine(Engine):
             f"staleness {spec.staleness} needs {least} step{'s' * (least > 1)} of every rank, and "
             f"rank{'s' * (len(slow) > 1)} {listed(slow, ', ')} had fewer when last seen ({ABSENT_HINT})"
         )
+
+
+def _async_shards(flight: StepInFlight) -> Iterable[AsyncShardPush]:
+    return cast("Iterable[AsyncShardPush]", flight.shards.values())
+
+
+def _fits_one_entry(blocks: ShardBlocks, control: StepControl) -> bool:
+    """Return whether the step is complete, and every leader can log this shard's blocks in one entry."""
+    if control.rows is None or len(blocks.places) >= BUNDLE_BLOCKS_MAX:
+        return False
+    pieces = control.rows[blocks.position] if control.rows else ()
+    return len(pieces) <= 1 and blocks.dense_bytes + (len(pieces[0][0]) if pieces else 0) <= BUNDLE_BYTES_MAX

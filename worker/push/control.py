@@ -10,11 +10,14 @@ combines these norms. For example, if two blocks have norms 3 and 4, the step is
 Every rank computes the same norm, for two reasons (S16 one-norm). First, a rank combines only sums from a single view,
 which is one assignment of ranks to workers. Second, if the step has already been applied to any block, the rank adopts
 the norm that was used for that block.
+
+Each stream may report its replies from another thread, and may repeat a report.
 """
 
 from __future__ import annotations
 
 import math
+import threading
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, field
 
@@ -23,7 +26,8 @@ from paramserver.model.plan import StepPlan, encode_plan
 from paramserver.numerics.codecs import Codec
 from paramserver.numerics.norms import NO_NORM, SKIPPED
 from paramserver.numerics.types import Flat
-from paramserver.wire.frames import BlockFrame
+from paramserver.wire.runs import Reply
+from paramserver.worker.pull.destination import Delivery
 from paramserver.worker.tables.gradient import Payloads
 
 ANY_VIEW = 0
@@ -66,8 +70,11 @@ class StepControl:
         self.selection = Selection()
         self.position: bytes | None = None
         """The encoded position that must be durable before any block is sent."""
+        self.delivery: Delivery | None = None
+        """Copies the updated weights into the caller's `out`."""
         self._submitted = self._applied = False
-        self._absent: Collection[int] = ()
+        self.absent: Collection[int] = ()
+        """The positions of the tensors for which this rank has no value."""
         self.buffers: Flat | None = None
         """The flat values of the model's buffers (its untrained tensors). A buffer's values are invalid if `submit`
         listed it in `absent`.
@@ -89,61 +96,72 @@ class StepControl:
         self._squares: dict[int, Sequence[float]] = {}
         """For each block, numbers that add up exactly to the squared norm of its sum."""
         self._view = 0
+        self._announced: tuple[int, float] | None = None
+        self._lock = threading.RLock()
 
     @property
     def holds(self) -> bool:
-        """Whether a frame that is sent now must ask the leader to hold its sum."""
+        """Whether a run that is sent now must ask the leader to hold its sum."""
         return self._hold and not self._submitted
+
+    def catch_up(self) -> None:
+        """Make the step fill `out` only after the kernels that the caller has queued until now (S24 device-arrays)."""
+        if self.delivery is not None:
+            self.delivery.catch_up()
 
     def absent_in(self, block: int) -> int:
         """Return the bit mask of the block's tensors for which this rank has no value."""
-        if not self._absent:
+        if not self.absent:
             return 0
-        return sum(1 << index for index, at in enumerate(self._layout.tensors_in(block)) if at in self._absent)
+        return sum(1 << index for index, at in enumerate(self._layout.tensors_in(block)) if at in self.absent)
 
     def submit(self, absent: Collection[int] = (), buffers: Flat | None = None, rows: Sequence[Payloads] = ()) -> None:
         """Mark the gradient as final. `absent` lists the positions of the tensors for which this rank has no value."""
-        self.leave_out(absent)
-        self._submitted, self.buffers, self.rows = True, buffers, rows
-        self._decide()
+        self.absent, self.buffers, self._submitted, self.rows = absent, buffers, True, rows
+        self.decide()
 
     def leave_out(self, absent: Collection[int]) -> None:
         """Record which tensors have no value. Call this before any of their blocks is sent."""
-        self._absent = absent
+        self.absent = absent
 
-    def summed(self, frame: BlockFrame) -> None:
-        """Record that a leader holds the complete sum of a block."""
-        if frame.view > self._view:
-            self._view, self._sums = frame.view, {}
-        if frame.view == self._view:
-            self._sums[frame.block] = frame.norm
-            self._squares[frame.block] = frame.scalars or (frame.norm * frame.norm,)
-            self._decide()
+    def summed(self, block: int, view: int, norm: float, squares: Sequence[float] = ()) -> None:
+        """Record that a leader holds the complete sum of a block. Call `decide` afterwards."""
+        with self._lock:
+            if view > self._view:
+                self._sums, self._view = {}, view
+            if view == self._view:
+                self._squares[block] = squares or (norm * norm,)
+                self._sums[block] = norm
 
-    def applied(self, frame: BlockFrame) -> None:
-        """Record that the step has been applied to a block."""
-        if frame.norm != NO_NORM:
-            self.norm = frame.norm
-        self.identical &= frame.identical or self._layout.trained_blocks <= frame.block < self._layout.blocks
+    def applied(self, reply: Reply) -> None:
+        """Record that the step has been applied to some blocks. Call `decide` afterwards."""
+        for block in reply.blocks:
+            if block.norm != NO_NORM:
+                self.norm = block.norm
+        only_buffers = len(reply.blocks) == 1 and self._layout.trained_blocks <= reply.block < self._layout.blocks
+        if not reply.identical and not only_buffers:
+            self.identical = False
         self._applied = True
-        self._decide()
 
-    def _decide(self) -> None:
-        if not self._submitted:
+    def decide(self) -> None:
+        """Release the step if that is needed and has become possible."""
+        if not self._submitted or not (self._clips or self._hold):
             return
-        if not self._clips:
-            if self._hold:
-                self._release(ANY_VIEW, NO_NORM)
-        elif self._applied:
-            # The step has already been applied to some block, so the other blocks must use the same norm. Do not
-            # compute the norm from the current sums: that block may have been released in an earlier view, whose sums
-            # were different.
-            self._release(ANY_VIEW, self.norm)
-        elif self._sums and len(self._sums) == self.blocks:
-            norm = math.sqrt(math.fsum(square for squares in self._squares.values() for square in squares))
-            self._release(self._view, SKIPPED if SKIPPED in self._sums.values() else norm)
+        with self._lock:
+            if not self._clips:
+                self.release = ANY_VIEW, NO_NORM
+            elif self._applied:
+                # The step has already been applied to some block, so the other blocks must use the same norm. Do not
+                # compute the norm from the current sums: that block may have been released in an earlier view, whose
+                # sums were different.
+                self.release = ANY_VIEW, self.norm
+            elif self._sums and len(self._sums) == self.blocks:
+                self.release = self._view, self._whole_norm()
+            if self.release != self._announced:
+                self.changed()
+                self._announced = self.release
 
-    def _release(self, view: int, norm: float) -> None:
-        if self.release != (view, norm):
-            self.release = view, norm
-            self.changed()
+    def _whole_norm(self) -> float:
+        if SKIPPED in self._sums.values():
+            return SKIPPED
+        return math.sqrt(math.fsum(square for squares in self._squares.values() for square in squares))

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from paramserver.common.listing import listed
 from paramserver.model.spec import Mode, ModelSpec
+from paramserver.wire.block_runs import runs_of
 from paramserver.worker.cluster.routing import Routes
-from paramserver.worker.push.flight import StepInFlight
-from paramserver.worker.push.group_step import ranges
-from paramserver.worker.push.stream import GroupPusher
+from paramserver.worker.push.pusher import GroupPusher
+from paramserver.worker.push.step_in_flight import StepInFlight
 
 ABSENT_HINT = "absent_ranks() lists the ranks without a worker"
 
@@ -24,8 +24,8 @@ def why_pushing(
     for group in sorted(flight.pending):
         route, pusher = routes.get(group), pushers[group]
         if pusher.answering is not None:
-            waiting += flight.parts[group].unacknowledged
-        elif route is None or (route.suspect and not pusher.full):
+            waiting += flight.shards[group].unacknowledged
+        elif route is None or (route.suspect and not pusher.is_full):
             leaderless.append(group)
         else:
             parts.append(f"group {group}: {pusher.problem or 'no answer yet'}")
@@ -50,3 +50,9 @@ def why_incomplete(step: int, waiting: list[int], spec: ModelSpec, awaited_ranks
     if spec.min_workers > 1:
         parts.append(f"training pauses with fewer than {spec.min_workers} workers")
     return parts
+
+
+def ranges(blocks: Iterable[int]) -> str:
+    """Format block numbers for a message, such as '0-3, 7'."""
+    spans = (f"{first}" if count == 1 else f"{first}-{first + count - 1}" for first, count in runs_of(blocks))
+    return listed(spans, ", ")

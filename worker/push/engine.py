@@ -1,27 +1,26 @@
-"""Runs the steps of one open model in one worker, and decides which versions its `Reader` reads.
+"""Decides which step a worker's rank pushes next, and which versions its `Reader` reads.
 
-An `Engine` owns the worker's rank, one push stream per Raft group, and the step in flight. It runs on the client's
-event loop, except for direct pushes (`direct.py`), and sees the tensors only as one flat buffer. A block's version is
-the number of updates that it has had.
+An `Engine` holds the rank, and begins and finishes each step. It sees the tensors only as one flat buffer. Three
+objects do the rest: `RankStreams` sends the step, `Deadlines` ends the calls that wait for it, and `MissingWeights`
+pulls what its replies lack. Any thread may call the plain methods for a step. The coroutines, and the methods that say
+so, run on the client's event loop.
 
-It keeps these invariants (S6 two-versions):
+A block's version is the number of updates that it has had. The engine keeps these invariants (S6 two-versions):
 
 - At most one step is in flight. Step 7, for example, is done when the engine has seen every block at version 8.
 - A step finishes with the bytes that it began with, even if the leader, the view or the lease changes. (The view
   records which lease holds each rank.)
-- When the last call stops waiting for a step, the engine stops sending it until `wait` is called again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
-from functools import cached_property
-from typing import Any, TypeVar
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import cached_property, partial
+from typing import TypeVar
 
 from paramserver.common import stop_notes
-from paramserver.common.errors import Reason, Refusal
 from paramserver.errors import FailedPrecondition, Gone, OutcomeUnknown, ParameterServerError, TableFull
 from paramserver.model.spec import Mode
 from paramserver.numerics.codecs import Codec, Values
@@ -29,35 +28,42 @@ from paramserver.numerics.gradient_codecs import PushCodec
 from paramserver.numerics.norms import NO_NORM
 from paramserver.numerics.tables.keys import Hashes
 from paramserver.numerics.types import GradientCodec
-from paramserver.wire.frames import Hello, PushKind
+from paramserver.wire.frames import PushKind
 from paramserver.worker.cluster.any_rank import claim_any
 from paramserver.worker.cluster.awaited_ranks import AwaitedRanks, first_s
-from paramserver.worker.cluster.catalogue import Description, ShardLocation
+from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.cluster.rank_values import RankValueCalls
 from paramserver.worker.cluster.rate_changes import change_rate
-from paramserver.worker.concurrency.tasks import all_of
+from paramserver.worker.concurrency.tasks import first_of
 from paramserver.worker.environment import launched_session
 from paramserver.worker.pull.destination import Target
-from paramserver.worker.pull.puller import PulledBlock, PullTarget
-from paramserver.worker.pull.recent import Arrived, mark
+from paramserver.worker.pull.puller import PullTarget
+from paramserver.worker.pull.recent import Arrived
 from paramserver.worker.push import diagnostics
+from paramserver.worker.push.arrivals import Arrivals
+from paramserver.worker.push.contributions import Contributions
 from paramserver.worker.push.control import StepControl
+from paramserver.worker.push.deadlines import Deadlines
 from paramserver.worker.push.error_feedback import ErrorFeedback
-from paramserver.worker.push.flight import StepInFlight
-from paramserver.worker.push.group_step import GroupStep
 from paramserver.worker.push.local_update import LocalCopy, ReturnedSum
+from paramserver.worker.push.missing_weights import MissingWeights
 from paramserver.worker.push.positions import Positions
-from paramserver.worker.push.row_step import RowStep
-from paramserver.worker.push.stream import GroupPusher
+from paramserver.worker.push.rank_streams import RankStreams
+from paramserver.worker.push.shard_push import ShardBlocks, ShardPush
+from paramserver.worker.push.step_in_flight import StepInFlight
 from paramserver.worker.reader import Reader
 from paramserver.worker.tables.gradient import Payloads, RowGradient
 from paramserver.worker.tables.lookup import LookupResult
-from paramserver.worker.transport.refusals import to_error
-from paramserver.worker.transport.retry import TRANSFERRED, Budget
+from paramserver.worker.transport.retry import Budget
 from paramserver.worker.types.consistency import ANY, LINEARIZABLE, Consistency
 
 T = TypeVar("T")
+
+HERE_BYTES_MAX = 2 << 20
+"""The thread that submits a step also sends it, if its dense blocks are at most this large. Otherwise, it would delay
+the script's computation for longer than it takes to wake the streams' threads.
+"""
 
 
 class Engine:
@@ -70,49 +76,49 @@ class Engine:
 
     _clocks: tuple[int, ...] = ()
     """In asynchronous training, the clock of each rank, as this handle last saw it."""
-    nearby_bytes_min = 2 << 20
-    """A shard of at least this many bytes is read from a follower on this machine, if there is one. A follower learns
-    of a commit a few milliseconds after the leader. For a smaller shard, that delay outweighs the faster transfer.
-    The shards that one server leads count together, because they share its link and their delays overlap.
-    """
+    _loop: asyncio.AbstractEventLoop
+    deadlines: Deadlines
+    """These two exist once the engine has a rank."""
 
     def __init__(self, reader: Reader, *, codec: PushCodec = Codec.FP32, local_update: bool = False) -> None:
         self.reader, model = reader, reader.model
-        self._network = reader.network
-        self._cluster = reader.cluster
-        self._routes = reader.routes
         self._catalogue = reader.catalogue
         self.codec = codec
-        self.weights_codec = self.step_codec = reader.weights_codec
-        self._selects = False
+        self.weights_codec = reader.weights_codec
         self.layout = reader.layout
         self.blocks = self.layout.blocks + model.parts
         """The number of blocks that a step updates. Each shard's table rows count as one more block."""
         self.groups = model.groups
+        self._shards = {one.group: ShardBlocks(self.layout, one.numbers, at) for at, one in enumerate(model.shards)}
+        self._is_small = sum(blocks.dense_bytes for blocks in self._shards.values()) <= HERE_BYTES_MAX
+        self._is_elastic = model.spec.mode is Mode.ELASTIC
+        """Whether steps proceed without the ranks that no worker holds."""
         self._feedback = ErrorFeedback(self.layout, codec) if isinstance(codec, GradientCodec) else None
+        self._copy = LocalCopy(self.layout, reader.new_puller(Codec.FP32)) if local_update else None
+        self.streams = RankStreams(reader, self._acknowledged, self.fail, wants_sums=local_update)
+        self.missing_weights = MissingWeights(reader, self._fetch, self._finish, self.fail)
         self.step = 0
         """The next step to compute. This rank has seen every block at this version."""
         self.norm = NO_NORM
         """The gradient norm of the last step that this handle finished, or SKIPPED."""
         self.identical = False
         """Whether all ranks sent the same gradient in the last finished step."""
-        self._resumed_step: int | None = None
+        self.flight: StepInFlight | None = None
+        """The step that began last."""
         self._lease: RankLease | None = None
-        self._pushers: dict[int, GroupPusher] = {}
-        self._copy = LocalCopy(self.layout, reader.new_puller(Codec.FP32)) if local_update else None
         self._positions: Positions | None = None
-        self._flight: StepInFlight | None = None
         self._failure: ParameterServerError | None = None
-        self._finishing: dict[asyncio.Task[None], None] = {}
+        self._is_closed = False
 
     @cached_property
     def values(self) -> RankValueCalls:
-        return RankValueCalls(self._network, self._cluster, self._routes, self._catalogue, self.model)
+        reader = self.reader
+        return RankValueCalls(reader.network, reader.cluster, reader.routes, self._catalogue, self.model)
 
     @cached_property
     def awaited(self) -> AwaitedRanks:
-        delay_s = first_s(self.rank, self.model.spec.ranks)
-        return AwaitedRanks(self._network, lambda: self.reader.servers, self.model.model, delay_s, self._stragglers_now)
+        reader, delay_s = self.reader, first_s(self.rank, self.model.spec.ranks)
+        return AwaitedRanks(reader.network, lambda: reader.servers, self.model.model, delay_s, self._stragglers_now)
 
     async def _stragglers_now(self) -> Collection[int]:
         """Return the ranks that the step waits for, although no leader reports them."""
@@ -126,21 +132,21 @@ class Engine:
 
     async def claim(self, rank: int) -> None:
         """Claim the rank, find the lowest version of all blocks, and open the streams. Raises RankTaken."""
-        lease = RankLease(self._catalogue, self.model, rank, changed=self._lease_changed, lost=self._fail)
+        lease = RankLease(self._catalogue, self.model, rank, changed=self._lease_changed, lost=self.fail)
         await lease.claim()
         if self.model.parts:
             stop_notes.write(launched_session(), "")
         self.step, is_half_applied = await self._first_step(lease)
-        self._lease = lease
+        self._hold(lease)
         self._positions = Positions(self.model.spec, self.values, lease, self.step if is_half_applied else None)
-        self._resumed_step = self.step if lease.lease_epoch > 1 or self.step else None
+        self.streams.resumed_step = self.step if lease.lease_epoch > 1 or self.step else None
         lease.start()
-        for shard in self.model.shards:
-            pusher = self._pushers[shard.group] = self._new_pusher(shard.group)
-            pusher.start()
+        self.streams.open(lease)
 
-    def _new_pusher(self, group: int) -> GroupPusher:
-        return GroupPusher(group, network=self._network, routes=self._routes, owner=self)
+    def _hold(self, lease: RankLease) -> None:
+        """Become able to push under this lease, on the event loop."""
+        self._lease, self._loop = lease, asyncio.get_running_loop()
+        self.deadlines = Deadlines(self.awaited, self.streams.wake, lambda: self.why())
 
     async def _first_step(self, lease: RankLease) -> tuple[int, bool]:
         """Return the step at which the rank continues, and whether some blocks already have its push for that step."""
@@ -176,16 +182,15 @@ class Engine:
         return self._positions
 
     def _lease_changed(self) -> None:
-        for pusher in self._pushers.values():
-            pusher.reopen()
-        if self._flight is not None and self.in_flight:
-            self._pass_over(self._flight)
+        self.streams.reopen()
+        if self.flight is not None and self.in_flight and self._is_passed(self.flight):
+            self.missing_weights.pass_over(self.flight, self._held().step)
 
-    # --- pushing
+    # --- the beginning of a step
 
     @property
     def in_flight(self) -> bool:
-        return self._flight is not None and not self._flight.done.done()
+        return self.flight is not None and not self.flight.is_over
 
     def begin(
         self,
@@ -207,126 +212,100 @@ class Engine:
                 final with `hand_over`. Until then, it may still add that block to `empty`.
             control: The data that accompanies the gradient. The caller must call its `submit`, now or later.
         """
-        done = asyncio.get_running_loop().create_future()
-        flight = self._new_flight(done, step, kind, gradient, tensors, empty, ready, control)
-        self._enter(flight)
-        if self._pass_over(flight):
-            return flight
-        if flight.control.position is None or any(part.position for part in flight.parts.values()):
-            self._submit(flight)
-        else:
-            self._spawn(self._submit_after_position(flight))
-        return flight
-
-    def _new_flight(
-        self,
-        done: asyncio.Future[None],
-        step: int,
-        kind: PushKind,
-        gradient: Values | None,
-        tensors: Target | None,
-        empty: Collection[int],
-        ready: set[int] | None,
-        control: StepControl | None,
-    ) -> StepInFlight:
-        self.check()
-        if self._lease is None:
-            raise FailedPrecondition("this handle holds no rank", "open the model with rank=...")
-        if self._flight is not None and self.in_flight:
-            raise FailedPrecondition(f"step {self._flight.step} is still in flight", "wait for it first")
-        if step != self.step:
-            raise FailedPrecondition(f"step {step} cannot be pushed", f"the next step is {self.step}")
+        self._check_next(step)
         if self._feedback is not None:
             self._feedback.begin(step)
         control = control or StepControl(self.layout)
-        control.changed, control.blocks = self._nudge, self.blocks
-        weights = None if tensors is None else tensors.flat
-        local = None if self._copy is None else self._copy.begin(step, control.plan, weights, self.weights_codec)
-        parts = {
-            shard.group: self._group_step(
-                number,
-                step=step,
-                blocks=shard.numbers,
-                layout=self.layout,
-                kind=kind,
-                gradient=gradient,
-                weights=weights,
-                codec=self.codec,
-                weights_codec=self.step_codec,
-                feedback=self._feedback,
-                empty=empty,
-                ready=ready,
-                control=control,
-                local=local,
-                nearby=local is None and self._reads_nearby(shard),
-            )
-            for number, shard in enumerate(self.model.shards)
-        }
-        return StepInFlight(
-            step, tensors, parts, done, control, gradient is not None, pending=set(parts), ready=ready, local=local
+        control.changed, control.blocks = self.streams.wake, self.blocks
+        weights, codec = None if tensors is None else tensors.flat, self.streams.weights_codec
+        local = None if self._copy is None else self._copy.begin(step, control.plan, weights, codec)
+        contributions = Contributions(
+            self.layout, step, kind, gradient, control, self.codec, self._feedback, empty, ready
         )
-
-    def _enter(self, flight: StepInFlight) -> None:
-        if flight.control.position is not None:
-            self.positions.pending = flight.control.position
-        self._flight = flight
-
-    def _submit(self, flight: StepInFlight) -> None:
-        for group, part in flight.parts.items():
-            self._pushers[group].submit(part)
-            if flight.ready is not None:
-                self._pushers[group].resume()  # Send the ready blocks before any call waits for the step.
-
-    async def _submit_after_position(self, flight: StepInFlight) -> None:
+        shards = self._shard_pushes(contributions, Arrivals(self.layout, weights, codec, control.selection, local))
+        flight = StepInFlight(contributions, tensors, shards, local)
         try:
-            await self.positions.store(flight.step)
-        except ParameterServerError as error:
-            self._fail(error)
+            self._launch(flight, here=self._is_small and ready is None)
+        except BaseException:
+            if self.flight is flight:  # Ctrl-C has interrupted a step that has begun, so it must continue.
+                self._launch(flight, here=False)
+            raise
+        return flight
+
+    def _check_next(self, step: int) -> None:
+        if self._failure is not None:
+            raise self._failure
+        if self._lease is None:
+            raise FailedPrecondition("this handle holds no rank", "open the model with rank=...")
+        if self.flight is not None and not self.flight.is_over:
+            raise FailedPrecondition(f"step {self.flight.step} is still in flight", "wait for it first")
+        if step != self.step:
+            raise FailedPrecondition(f"step {step} cannot be pushed", f"the next step is {self.step}")
+
+    def _shard_pushes(self, contributions: Contributions, arrivals: Arrivals) -> dict[int, ShardPush]:
+        return {group: ShardPush(blocks, contributions, arrivals) for group, blocks in self._shards.items()}
+
+    def _launch(self, flight: StepInFlight, *, here: bool) -> None:
+        """Make this the step in flight, and send it. The call may be repeated."""
+        self.flight, position = flight, flight.control.position
+        if position is not None and not flight.is_over:
+            self.positions.pending = position
+        # The loop may have failed or closed the engine since `_check_next`, without seeing this step.
+        is_unusual = self._failure is not None or self._is_closed or (self._is_elastic and self._is_passed(flight))
+        if is_unusual or (position and not flight.carries_position) or self.missing_weights.may_be_nearby(flight):
+            self._loop.call_soon_threadsafe(self._spawn, flight, "preparation", self._prepare_and_submit)
         else:
-            if flight.pending and not flight.done.done():  # Elastic training may have passed the step meanwhile.
-                self._submit(flight)
+            self.streams.submit(flight, here=here)
 
-    def _reads_nearby(self, shard: ShardLocation) -> bool:
-        """Return whether to read the shard's new weights from a follower on this machine.
+    def _spawn(self, flight: StepInFlight, purpose: str, work: Callable[[StepInFlight], Awaitable[None]]) -> None:
+        """Start a task of a step on the event loop, unless it was started before."""
 
-        The follower already receives the sums through replication, so this read adds no network traffic.
-        """
-        replicas, synchronous = self.reader.replicas, self.model.spec.mode in (Mode.FIXED, Mode.ELASTIC)
-        if replicas is None or not synchronous or (route := self._routes.get(shard.group)) is None:
-            return False
-        reachable = filter(self._network.reachable, self._cluster.addresses(shard.group))
-        shards_per_server = max(1.0, len(self.model.shards) / max(1, len(self._cluster.nodes)))
-        large = shards_per_server * shard.count * self.model.spec.block_bytes >= self.nearby_bytes_min
-        return large and replicas.has_local_follower(reachable, route.address)
+        async def run() -> None:
+            try:
+                await work(flight)
+            except ParameterServerError as error:
+                self.fail(error)
+
+        if flight is self.flight and purpose not in flight.tasks:
+            flight.tasks[purpose] = asyncio.create_task(run())
+
+    async def _prepare_and_submit(self, flight: StepInFlight) -> None:
+        """Do what only the event loop can do before a step is sent."""
+        if self._is_closed:
+            self._abandon()
+            return
+        self.check()
+        if self._is_passed(flight):
+            self.missing_weights.pass_over(flight, self._held().step)
+            return
+        if self.missing_weights.may_be_nearby(flight):
+            self.missing_weights.choose_nearby(flight)
+        if flight.control.position is not None and not flight.carries_position:
+            await self.positions.store(flight.step)
+        self.streams.submit(flight)
+
+    def _is_passed(self, flight: StepInFlight) -> bool:
+        """Return whether the other ranks have finished the step without this rank (E1 elastic-ranks)."""
+        return self._is_elastic and self._held().step > flight.step
 
     def row_payloads(self, step: int, rows: RowGradient) -> list[Payloads]:
-        """Encode the rows of a step for each part. Any thread may call this."""
+        """Encode the rows of a step for each part."""
         return rows.payloads(self.model)
 
-    def _group_step(self, number: int, **step: Any) -> GroupStep:
-        """Create the portion of a step that goes to the shard at position `number`."""
-        return RowStep(number, **step) if self.model.parts else GroupStep(**step)
-
-    async def select(self, step_codec: Codec) -> None:
-        """Make later steps receive only the blocks that their `Selection` requests, encoded in `step_codec`.
+    async def select(self, codec: Codec) -> None:
+        """Make later steps receive only the blocks that their `Selection` requests, encoded in `codec`.
 
         Pulls still use `weights_codec`. No step may be in flight.
         """
-        reopens = {step_codec, self.step_codec} != {Codec.FP32}
-        self.step_codec, self._selects = step_codec, True
-        for pusher in self._pushers.values() if reopens else ():
-            pusher.reopen()
+        self.streams.select(codec)
+
+    # --- a step whose gradient is sent early
 
     def hand_over(self, blocks: Collection[int]) -> None:
         """Mark the gradient of these blocks as final, so that they are sent. The step must have begun with `ready`."""
-        flight = self._flight
-        if flight is not None and flight.ready is not None:
-            flight.ready.update(blocks)
-            self._nudge()
-
-    def _nudge(self) -> None:
-        for pusher in self._pushers.values():
-            pusher.nudge()
+        if self.flight is not None and (ready := self.flight.contributions.ready) is not None:
+            ready.update(blocks)
+            self.streams.wake()
 
     @property
     def can_hold(self) -> bool:
@@ -343,50 +322,22 @@ class Engine:
         """
         if self._copy is not None:
             return True
-        resuming = self._resumed_step is not None and self.step <= self._resumed_step
-        return not resuming and all(pusher.holds for pusher in self._pushers.values())
+        resumed_step = self.streams.resumed_step
+        return (resumed_step is None or self.step > resumed_step) and self.streams.are_answering
 
     async def withdraw(self) -> None:
         """Withdraw a step that began with a hold and was not submitted (S15 held-sums). The step may begin again."""
-        flight = self._flight
+        flight = self.flight
         if flight is not None and flight.control.holds:
             if self.in_flight:
-                for pusher in self._pushers.values():
-                    pusher.drop()
+                flight.drop()
                 await self._held().claim_again()
             # The other ranks may have finished the step without this rank, and a task may be fetching their weights. It
             # is safe to cancel that task, because the next `begin` finds out again that the step is finished.
-            for task in self._finishing:
-                task.cancel()
+            flight.cancel_tasks()
             self.check()
-            self._flight, self.step = None, flight.step
+            self.flight, self.step = None, flight.step
         self.check()
-
-    async def wait(self, budget: Budget) -> StepInFlight:
-        """Wait until the step in flight is done, and return it. If no step is in flight, return the last step.
-
-        Raises DeadlineExceeded if the time budget runs out. Sending then pauses until another call waits.
-        """
-        flight = self._flight
-        if flight is None:
-            raise FailedPrecondition("no step was pushed", "push_pull() first")
-        flight.waiters += 1
-        for pusher in self._pushers.values():
-            pusher.resume()
-        try:
-            while True:
-                done, _ = await asyncio.wait([flight.done], timeout=budget.pause_s)
-                if done or not budget.continues(flight.progress, self.why):
-                    break
-        finally:
-            flight.waiters -= 1
-            if not flight.waiters and not flight.done.done():
-                for pusher in self._pushers.values():
-                    pusher.pause()
-        if not done:
-            raise budget.exceeded(self.why())
-        flight.done.result()
-        return flight
 
     async def returned_sums(self) -> dict[int, ReturnedSum]:
         """Wait for the gradient sums of the step in flight, and return them by block.
@@ -394,135 +345,62 @@ class Engine:
         All blocks of trainable tensors must have been passed to `hand_over`. The result omits any block that the
         servers updated before this rank's gradient for it was sent.
         """
-        flight = self._flight
+        flight, returned = self.flight, asyncio.Event()
         if flight is None or flight.local is None:
             raise FailedPrecondition("no step returns its sums", "open the model with local_update=True")
-        returned: asyncio.Future[Any] = asyncio.create_task(flight.local.returned.wait())
-        try:
-            await asyncio.wait([returned, flight.done], return_when=asyncio.FIRST_COMPLETED)
-        finally:
-            returned.cancel()
+        flight.local.when_returned = partial(self._loop.call_soon_threadsafe, returned.set)
+        if not flight.local.has_returned:
+            await first_of(returned.wait(), self._until_over(flight))
         self.check()
         return flight.local.sums()
 
-    # --- the `Owner` protocol of stream.py
-
-    def hello(self, group: int) -> Hello:
-        lease = self._held()
-        return Hello(
-            cluster=self._cluster.identity,
-            group=group,
-            model=self.model.model,
-            generation=self.model.generation,
-            placement_epoch=self.model.placement_epoch,
-            view=lease.view,
-            rank=lease.rank,
-            lease_epoch=lease.lease_epoch,
-            # This flag only lets the servers encode the weights in advance. Whether they send the weights is decided by
-            # each frame.
-            want_weights=self.step_codec is not Codec.FP32 and not self._selects and self._copy is None,
-            weights_codec=self.step_codec,
-            want_sums=self._copy is not None,
-            resumed_step=self._resumed_step,
-            resends=True,
-        )
-
-    def group_complete(self, group: int) -> None:
-        flight = self._flight
-        if flight is None:
-            return
-        part = flight.parts[group]
-        if part.nearby and part.without_weights and flight.tensors is not None:
-            self._spawn(self._fetch_nearby(flight, group, flight.tensors))
-        else:
-            self._group_done(flight, group)
-
-    async def _fetch_nearby(self, flight: StepInFlight, group: int, tensors: Target) -> None:
-        part = flight.parts[group]
-        TRANSFERRED.set(flight.pulled)
-        # Ignore errors here. The blocks then remain missing, so `_fetch` pulls them again and reports any error.
-        with contextlib.suppress(ParameterServerError):
-            await self.reader.puller.pull(PullTarget(version=flight.version), tensors.flat, part.without_weights)
-            part.pulled()
-        self._group_done(flight, group)
-
-    def _group_done(self, flight: StepInFlight, group: int) -> None:
-        flight.pending.discard(group)
-        if flight.pending or flight.done.done():
-            return
-        missing = [block for part in flight.parts.values() for block in part.without_weights]
-        if missing:
-            self._begin_fetch(flight, missing)
-        else:
-            self._finish(flight)
-
-    async def resolve(self, hello: Hello, refusal: Refusal) -> bool:
-        lease = self._held()
-        match refusal.reason:
-            case Reason.VIEW_CHANGED:
-                lease.learn_view(refusal.view)
-                # The lease may already know the new view from another group. So compare with the view that this stream
-                # sent, instead of using the result of `learn_view`.
-                return lease.view > hello.view
-            case Reason.STALE_LEASE | Reason.RANK_TAKEN:
-                await lease.reclaim(hello.lease_epoch)
-                return lease.lease_epoch > hello.lease_epoch
-            case Reason.STALE_EPOCH:
-                return await self._describe_again()
-            case Reason.NOT_FOUND if refusal.field != "hello.model":
-                raise to_error(refusal)
-            case Reason.NOT_FOUND:
-                await self._catalogue.check_exists(self.model)
-        return False
-
-    def failed(self, group: int, error: ParameterServerError) -> None:
-        self._fail(error)
-
     # --- the end of a step
 
-    def _pass_over(self, flight: StepInFlight) -> bool:
-        """Abandon the step in flight if the other ranks finished it without this rank, and return whether they did.
+    async def wait(self, budget: Budget, *, names_ranks: bool = False) -> StepInFlight:
+        """Wait until the step in flight is done, and return it. If no step is in flight, return the last step.
 
-        The engine then fetches the weights that the other ranks produced (E1 elastic-ranks).
+        Raises DeadlineExceeded if the time budget runs out. Sending then pauses until another call waits. With
+        `names_ranks`, a slow step asks the servers which ranks it waits for.
         """
-        if not self._elastic or self._held().step <= flight.step:
-            return False
-        for pusher in self._pushers.values():
-            pusher.drop()
-        flight.pending.clear()
-        flight.version = self._held().step
-        self._begin_fetch(flight, None)
-        return True
+        if (flight := self.flight) is None:
+            raise FailedPrecondition("no step was pushed", "push_pull() first")
+        await self.deadlines.wait(flight, budget, names_ranks=names_ranks)
+        return flight
 
-    def _begin_fetch(self, flight: StepInFlight, missing: Collection[int] | None) -> None:
-        for task in self._finishing:
-            task.cancel()  # The task was fetching a version that is now out of date.
-        self._spawn(self._fetch(flight, missing))
+    async def _until_over(self, flight: StepInFlight) -> None:
+        """Wait for the end of a step, without keeping it going. Raises only if the handle has failed."""
+        with contextlib.suppress(ParameterServerError):
+            await self.deadlines.wait(flight)
+        self.check()
 
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> None:
-        task = asyncio.create_task(work)
-        self._finishing[task] = None
-        task.add_done_callback(lambda done: self._finishing.pop(done, None))
+    def assist(self, timeout_s: float) -> None:
+        """Receive the replies to the step in flight on this thread, which has nothing else to do but wait."""
+        if (flight := self.flight) is not None and not flight.is_over:
+            self.streams.receive_here(flight, timeout_s)
+
+    def _acknowledged(self) -> None:
+        """Continue after a group has acknowledged all its blocks."""
+        if (flight := self.flight) is None:
+            return
+        is_complete, lacks_weights = True, False
+        for shard in flight.shards.values():
+            is_complete = is_complete and not shard.unacknowledged and not shard.is_dropped
+            lacks_weights = lacks_weights or bool(shard.missing)
+        if lacks_weights:
+            self._loop.call_soon_threadsafe(self.missing_weights.advance, flight)
+        elif is_complete:
+            self._finish(flight)
 
     async def _fetch(self, flight: StepInFlight, missing: Collection[int] | None) -> None:
-        """Pull the `missing` blocks, which were acknowledged without weights. If `missing` is None, pull all blocks."""
-        tensors = flight.tensors
-        TRANSFERRED.set(flight.pulled)
-        try:
-            if flight.local is not None and missing is not None:
-                missing = await flight.local.restore(missing)
-            while tensors is not None and (missing is None or missing):
-                try:
-                    await self.reader.puller.pull(PullTarget(version=flight.version), tensors.flat, missing)
-                    break
-                except Gone:
-                    if not self._elastic:
-                        raise
-                    flight.version, missing = await self._rejoin(flight.version), None
-        except ParameterServerError as error:
-            self._fail(error)
-        else:
-            self._finish(flight)
+        assert flight.tensors is not None
+        while True:
+            try:
+                await self.reader.puller.pull(PullTarget(version=flight.version), flight.tensors.flat, missing)
+                return
+            except Gone:
+                if not self._is_elastic:
+                    raise
+                flight.version, missing = await self._rejoin(flight.version), None
 
     async def _rejoin(self, version: int) -> int:
         """Rejoin elastic training, and return the version to continue from.
@@ -535,28 +413,28 @@ class Engine:
             await lease.reclaim(lease.lease_epoch)
         return lease.step
 
-    @property
-    def _elastic(self) -> bool:
-        """Whether steps proceed without the ranks that no worker holds."""
-        return self.model.spec.mode is Mode.ELASTIC
+    def _finish(self, flight: StepInFlight, error: ParameterServerError | None = None) -> None:
+        """End a step, and the calls that wait for it. The call may be repeated."""
+        with flight.lock:
+            if not flight.is_over:
+                if error is None:
+                    self._record(flight)
+                    if flight.control.position is not None:
+                        self.positions.finish(flight.step)
+                flight.error, flight.is_over = error, True
+        self.deadlines.end_waits(flight)
 
-    def _finish(self, flight: StepInFlight) -> None:
-        self.step = self.reader.seen = flight.version
-        self.norm = flight.control.norm
+    def _record(self, flight: StepInFlight) -> None:
+        """Adopt the result of a step that is done."""
+        control, version = flight.control, flight.version
+        self.step = self.reader.seen = version
+        self.norm = control.norm
+        self.identical = control.identical and flight.contributions.gradient is not None and not flight.unacknowledged
         if flight.local is not None:
             flight.local.finish()
-        self.identical = flight.control.identical and flight.gradient and not flight.unacknowledged
-        if flight.tensors is not None:
-            mark(flight.tensors, dict.fromkeys(range(self.layout.blocks or 1), PulledBlock(self.step)))
-        self._complete(flight)
-
-    def _complete(self, flight: StepInFlight) -> None:
-        if flight.done.done():
-            return
-        # Advance the position first, because another thread reads it as soon as the step is no longer in flight.
-        if flight.control.position is not None:
-            self.positions.finish(flight.step)
-        flight.done.set_result(None)
+        if (tensors := flight.tensors) is not None:
+            tensors.version, tensors.versions = version, (version,) * (self.layout.blocks or 1)
+            tensors.clocks, tensors.age_ms, tensors.confirmed = (), 0, True
 
     # --- pulling
 
@@ -579,7 +457,7 @@ class Engine:
             return await self.reader.pull_recent(tensors, want, blocks)
         if if_newer_than is not None and self.step <= if_newer_than:
             return None
-        if self._elastic and not self.in_flight:
+        if self._is_elastic and not self.in_flight:
             return await self._pull_own(tensors, blocks)
         return await self.reader.pull_version(tensors, self.step, blocks)
 
@@ -608,16 +486,16 @@ class Engine:
         In elastic training, the other ranks may have continued training, and the servers may have discarded that
         version. `read` is then called with a newer version, and this rank's next push is discarded.
         """
-        flight = self._flight
+        flight = self.flight
         if flight is not None and self.in_flight and flight.control.rows is not None:
-            await asyncio.wait([flight.done])
+            await self._until_over(flight)
         self.check()
         version = self.step
         while True:
             try:
                 return await read(version)
             except Gone:
-                if not self._elastic:
+                if not self._is_elastic:
                     raise
                 version = await self._rejoin(version)
 
@@ -653,14 +531,14 @@ class Engine:
 
     def why(self) -> str:
         """Describe in one line what the current step or pull is waiting for. Return "" if no problem is known."""
-        flight = self._flight
-        if flight is None or flight.done.done():
+        flight = self.flight
+        if flight is None or flight.is_over:
             return self.reader.why()
         if self._positions is not None and self._positions.storing:
             parts = [f"the position of step {flight.step} is not stored yet", *filter(None, [self.values.why()])]
         else:
             some_unreachable = bool(self.reader.watchers.unreachable())
-            parts, waiting = diagnostics.why_pushing(flight, self._routes, self._pushers, some_unreachable)
+            parts, waiting = diagnostics.why_pushing(flight, self.reader.routes, self.streams.pushers, some_unreachable)
             if waiting:
                 parts += self._why_incomplete(flight, waiting)
         return self.reader.why(parts)
@@ -672,21 +550,14 @@ class Engine:
 
     async def close(self, release: bool) -> None:
         """Close the streams. With `release`, free the rank now instead of letting its lease expire."""
-        flight = self._flight
-        if flight is not None:
-            self._fail_flight(
-                OutcomeUnknown(
-                    f"step {flight.step} was abandoned: the model was closed while it was in flight",
-                    "open the model again and continue from its `step`, which shows whether this step was applied",
-                    step=flight.step,
-                    blocks=flight.unacknowledged,
-                )
-            )
+        self._is_closed = True
+        self._abandon()
         self.reader.close()
-        await all_of(pusher.close() for pusher in self._pushers.values())
-        for task in self._finishing:
-            task.cancel()
+        await self.streams.close()
+        if self.flight is not None:
+            self.flight.cancel_tasks()
         if self._lease is not None:
+            self.deadlines.close()
             await self._lease.close()
             if self._positions is not None:
                 await self._positions.flush()
@@ -698,28 +569,25 @@ class Engine:
         if self._failure is not None:
             raise self._failure
 
-    def _fail(self, error: ParameterServerError) -> None:
+    def fail(self, error: ParameterServerError) -> None:
+        """Make the handle unusable, and end the step in flight with the error. Call this on the event loop."""
         if isinstance(error, TableFull):
             stop_notes.write(launched_session(), str(error))
         self._failure = self._failure or error
-        self._fail_flight(self._failure)
+        if self.flight is not None:
+            self._finish(self.flight, self._failure)
 
-    def _fail_flight(self, error: ParameterServerError) -> None:
-        flight = self._flight
-        if flight is not None and not flight.done.done():
-            flight.done.set_exception(error)
-            flight.done.exception()  # Retrieve the exception, because asyncio logs exceptions that are never retrieved.
+    def _abandon(self) -> None:
+        if (flight := self.flight) is not None and not flight.is_over:
+            error = OutcomeUnknown(
+                f"step {flight.step} was abandoned: the model was closed while it was in flight",
+                "open the model again and continue from its `step`, which shows whether this step was applied",
+                step=flight.step,
+                blocks=flight.unacknowledged,
+            )
+            self._finish(flight, error)
 
     def _held(self) -> RankLease:
         if self._lease is None:
             raise FailedPrecondition("this handle holds no rank", "open the model with rank=...")
         return self._lease
-
-    async def _describe_again(self) -> bool:
-        """Reload the model's description after a server rejected its placement epoch. Return whether it changed."""
-        described = await self._catalogue.describe_again(self.model)
-        if described.shards != self.model.shards or described.generation != self.model.generation:
-            raise FailedPrecondition("the placement of the model's blocks has changed", "open the model again")
-        changed = described.placement_epoch != self.model.placement_epoch
-        self.reader.model = described
-        return changed

@@ -59,10 +59,10 @@ class ErrorFeedback:
 
     def acknowledged(self, block: int) -> None:
         """Keep the block's new residual, because the servers have accepted its bytes."""
-        missing = self._sent.pop(block, None)
-        if missing is not None:
+        if (missing := self._sent.get(block)) is not None:
             self._acknowledged.add(block)
             self._left_out[self._layout.block_slice(block)] = missing if np.isfinite(missing).all() else 0
+            del self._sent[block]
 
     def begin(self, step: int) -> None:
         """Begin or restart a step. Discard the residuals of unacknowledged blocks, which were not applied."""

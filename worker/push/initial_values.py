@@ -12,12 +12,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any, Protocol, TypeAlias, TypeVar
 
 import numpy as np
+import numpy.typing as npt
 
+from paramserver.common.checksum import crc32c
 from paramserver.common.errors import Reason, Refusal
 from paramserver.common.listing import listed
 from paramserver.errors import FailedPrecondition, InvalidArgument, NotFound, ParameterServerError
@@ -25,9 +28,11 @@ from paramserver.model.companions import internal
 from paramserver.model.layout import Layout
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.model.table_limits import with_limits_of
+from paramserver.numerics.codecs import Codec, encode
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.wire.block_runs import below
 from paramserver.wire.frames import Hello, PushKind
+from paramserver.wire.runs import Contribution, Run
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.routing import Routes
@@ -35,8 +40,8 @@ from paramserver.worker.concurrency.tasks import all_of, with_background
 from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.device.arrays import on_host
 from paramserver.worker.pull.puller import Puller, PullTarget
-from paramserver.worker.push.group_step import GroupStep, ScalarRows
-from paramserver.worker.push.stream import GroupPusher
+from paramserver.worker.push.initial_push import InitialPush
+from paramserver.worker.push.pusher import GroupPusher
 from paramserver.worker.tables.edits import RowEditor
 from paramserver.worker.tables.loading import InitialRows, RowLoader
 from paramserver.worker.tables.lookup import RowReader
@@ -57,6 +62,11 @@ REPLACEMENT_S = 5.0
 """How long an empty model may be missing. A client that replaces it deletes it first, and then creates its own."""
 RENEWALS_A_LEASE = 4
 SMALLEST_LEASE_MS = 100
+AHEAD_BLOCKS = 10
+"""How many blocks per group may be read but not yet stored. A leader stores eight at a time."""
+
+ScalarRows: TypeAlias = Sequence[tuple[float, ...]] | npt.NDArray[np.float64]
+"""The optimizer's scalars of each block, without padding."""
 
 T = TypeVar("T")
 
@@ -288,9 +298,13 @@ class Sender:
         stored: Callable[[int], None] = lambda _: None,
         blocks: range | None = None,
     ) -> None:
-        """`part` and `scalars` are as in `GroupStep`. If `blocks` is given, only those blocks are sent.
+        """Prepare to send under the initialization lease `epoch`.
 
-        `stored` is called with the size in bytes of each stored block.
+        Args:
+            part: Which array of a checkpoint is sent: 0 for the weights, or n for the optimizer's n-th array.
+            scalars: The optimizer's scalar state from a checkpoint, with one row per block.
+            stored: Called with the size in bytes of each stored block.
+            blocks: If given, only these blocks are sent.
         """
         self._blocks = blocks
         self._catalogue = catalogue
@@ -301,7 +315,7 @@ class Sender:
         self._cluster = cluster
         self._model = model
         self._epoch = epoch
-        self._stored: dict[int, asyncio.Future[None]] = {}
+        self._failures: dict[int, asyncio.Future[ParameterServerError]] = {}
 
     def connect(self, network: Network, routes: Routes) -> None:
         """Open the streams in advance. The caller must then call either `send` or `close`."""
@@ -311,21 +325,18 @@ class Sender:
     async def close(self) -> None:
         for pusher in self._pushers.values():
             await pusher.close()
-        for one in self._stored.values():
-            if one.done() and not one.cancelled():
-                one.exception()  # Retrieve the exception, so that asyncio does not log it.
 
     @property
     def broken(self) -> bool:
         """Whether a stream that `connect` opened has failed."""
-        return any(one.done() and one.exception() is not None for one in self._stored.values())
+        return any(one.done() for one in self._failures.values())
 
     async def send(self, network: Network, routes: Routes, values: Flat, layout: Layout) -> None:
         """Send all blocks and wait until they are stored. Raises FailedPrecondition if the lease is lost."""
         await all_of(self._group(network, routes, values, layout, shard) for shard in self._model.shards)
 
     def _pusher(self, network: Network, routes: Routes, group: int) -> GroupPusher:
-        self._stored[group] = asyncio.get_running_loop().create_future()
+        self._failures[group] = asyncio.get_running_loop().create_future()
         self._pushers[group] = GroupPusher(
             group, network=network, routes=routes, owner=self, method=PushMethod.INITIALIZE
         )
@@ -338,34 +349,37 @@ class Sender:
         here = below(shard.numbers, blocks.stop)[len(below(shard.numbers, blocks.start)) :]
         if not here:
             return
-
-        def acknowledged(block: int) -> None:
-            note_transfer(("stored", block, self._part))
-            self._told(4 * layout.block_elements(block))
-
         ahead = self._pushers.get(shard.group)
         pusher = ahead or self._pusher(network, routes, shard.group)
-        pusher.submit(
-            GroupStep(
-                step=0,
-                blocks=here,
-                layout=layout,
-                kind=PushKind.INITIAL,
-                gradient=values,
-                weights=None,
-                part=self._part,
-                scalars=self._scalars,
-                acknowledged=acknowledged,
-            )
-        )
         if ahead is None:
             pusher.start()
         try:
-            await self._stored[shard.group]
+            await with_background(self._feed(pusher, here, values, layout), self._raise_failure(shard.group))
         finally:
             await pusher.close()
 
-    # --- the `Owner` protocol of stream.py
+    async def _feed(self, pusher: GroupPusher, blocks: range, values: Flat, layout: Layout) -> None:
+        pusher.submit(push := InitialPush(blocks))
+        unread = iter(blocks)
+        for count in range(len(blocks)):
+            for block in islice(unread, 1 if count else AHEAD_BLOCKS):
+                push.add(self._run_of(block, values[layout.block_slice(block)]))
+                pusher.wake()
+                await asyncio.sleep(0)  # Reading a block from a file takes time.
+            stored = await push.stored.get()
+            note_transfer(("stored", stored, self._part))
+            self._told(4 * layout.block_elements(stored))
+
+    def _run_of(self, block: int, values: Flat) -> Run:
+        payload, scalars = encode(Codec.FP32, values), () if self._scalars is None else tuple(self._scalars[block])
+        contribution = Contribution(PushKind.INITIAL, Codec.FP32, crc32c(payload), payload)
+        return Run(block=block, blocks=(contribution,), part=self._part, scalars=scalars)
+
+    async def _raise_failure(self, group: int) -> None:
+        await asyncio.wait([self._failures[group]])
+        raise self._failures[group].result()
+
+    # --- the `Owner` protocol of pusher.py
 
     def hello(self, group: int) -> Hello:
         return Hello(
@@ -377,9 +391,8 @@ class Sender:
             initialization_epoch=self._epoch,
         )
 
-    def group_complete(self, group: int) -> None:
-        if not self._stored[group].done():
-            self._stored[group].set_result(None)
+    def acknowledged(self, group: int) -> None:
+        """`_feed` follows the acknowledgements block by block."""
 
     async def resolve(self, hello: Hello, refusal: Refusal) -> bool:
         if refusal.reason in (Reason.SUPERSEDED, Reason.STALE_LEASE, Reason.STALE_EPOCH, Reason.ALREADY_OPEN):
@@ -396,5 +409,4 @@ class Sender:
         return [f"group {group}: {one.problem}" for group, one in sorted(self._pushers.items()) if one.problem]
 
     def failed(self, group: int, error: ParameterServerError) -> None:
-        if not self._stored[group].done():
-            self._stored[group].set_exception(error)
+        self._failures[group].set_result(error)

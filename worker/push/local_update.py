@@ -8,14 +8,13 @@ The worker runs the same update as the servers, and uses the result only if the 
 Otherwise it pulls the block and its optimizer state. The same fallback applies if the worker has restarted, if a sum
 was lost, or if the servers recomputed a sum.
 
-`LocalCopy` and `LocalStep` are used on the client's event loop.
+Each stream may pass its blocks to a `LocalStep` from another thread. If it repeats `applied`, the block is pulled.
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TypeAlias
 
@@ -32,7 +31,7 @@ from paramserver.numerics.codecs import Codec, Values, encode, floats, piece, re
 from paramserver.numerics.norms import SKIPPED
 from paramserver.numerics.optimizers.interface import Update
 from paramserver.numerics.types import FLOAT, Flat
-from paramserver.wire.frames import BlockFrame
+from paramserver.wire.runs import BlockReply, Reply
 from paramserver.worker.pull.blocks import ChecksumMismatch, put_block
 from paramserver.worker.pull.destination import HeldBlocks
 from paramserver.worker.pull.puller import Puller, PullTarget
@@ -142,25 +141,30 @@ class LocalStep:
         servers reported. These blocks must be pulled.
         """
         self._pulled = False
-        self.returned = asyncio.Event()
-        """Set when no more sums are expected. For every block of trainable tensors, either the sum has arrived or the
+        self.when_returned: Callable[[], object] = lambda: None
+        """Called on any thread when `has_returned` becomes true."""
+
+    @property
+    def has_returned(self) -> bool:
+        """Whether no more sums are expected. For every block of trainable tensors, either the sum has arrived or the
         servers have applied the step without returning it.
         """
+        return not self._awaited
 
-    def summed(self, frame: BlockFrame) -> None:
+    def summed(self, block: int, summed: BlockReply, divisor: int) -> None:
         """Store a returned sum, replacing any earlier sum of that block. Raises ChecksumMismatch."""
         values = None
-        if len(frame.payload):
-            if crc32c(frame.payload) != frame.crc:
-                raise ChecksumMismatch(f"the sum of block {frame.block} arrived corrupted", "it is requested again")
-            values = received(frame.codec, frame.payload, self._layout.block_elements(frame.block))
-        self._sums[frame.block] = ReturnedSum(values, frame.divisor, frame.absent, frame.norm == SKIPPED)
-        self._arrived(frame.block)
+        if len(summed.payload):
+            if crc32c(summed.payload) != summed.crc:
+                raise ChecksumMismatch(f"the sum of block {block} arrived corrupted", "it is requested again")
+            values = received(summed.codec, summed.payload, self._layout.block_elements(block))
+        self._sums[block] = ReturnedSum(values, divisor, summed.absent, summed.norm == SKIPPED)
+        self._arrived(block)
 
     def _arrived(self, block: int) -> None:
         self._awaited.discard(block)
         if not self._awaited:
-            self.returned.set()
+            self.when_returned()
 
     def sums(self) -> dict[int, ReturnedSum]:
         """Return the sums that have arrived but are not yet applied, by block."""
@@ -172,25 +176,24 @@ class LocalStep:
         self._sums.pop(block, None)
         self._arrived(block)
 
-    def applied(self, frame: BlockFrame) -> bool:
+    def applied(self, block: int, arrived: BlockReply, reply: Reply) -> bool:
         """Update an acknowledged block. Returns False if the block must be pulled instead."""
-        block = frame.block
         before, total = self._copy.blocks.pop(block, None), self._sums.pop(block, None)
         self._arrived(block)
-        self._unverified[block] = frame.digest
+        self._unverified[block] = arrived.digest
         if before is None or before.version != self._step or total is None:
             return False
-        return self._accept(block, self._updated(block, before, total, frame))
+        return self._accept(block, self._updated(block, before, total, arrived.norm, reply))
 
-    def _updated(self, block: int, before: BlockState, total: ReturnedSum, frame: BlockFrame) -> BlockState:
+    def _updated(self, block: int, before: BlockState, total: ReturnedSum, norm: float, reply: Reply) -> BlockState:
         """Return the block's new state, computed as in `Shard.update` and `Shard.pass_over`.
 
         The optimizer arrays of `before` are overwritten.
         """
         layout, spec = self._layout, self._layout.spec
-        if total.values is None or (frame.norm == SKIPPED and not layout.holds_buffers(block)):
-            scalars = (frame.norm, *before.scalars[1:]) if spec.param_groups else before.scalars
-            return BlockState(frame.version, before.weights, before.slots, scalars)
+        if total.values is None or (norm == SKIPPED and not layout.holds_buffers(block)):
+            scalars = (norm, *before.scalars[1:]) if spec.param_groups else before.scalars
+            return BlockState(reply.version, before.weights, before.slots, scalars)
         update = Update(
             weights=before.weights,
             gradient=total.values,
@@ -199,15 +202,15 @@ class LocalStep:
             scalars=before.scalars,
             out=np.empty(before.weights.size, FLOAT),
             slots_out=before.slots,
-            learning_rate=frame.learning_rate,
+            learning_rate=reply.learning_rate,
         )
         with np.errstate(all="ignore"):
             if spec.param_groups:
                 plan = decode_plan(self._plan, spec)
-                scalars = grouped_update.update_block(layout, block, update, plan, total.absent, frame.norm)
+                scalars = grouped_update.update_block(layout, block, update, plan, total.absent, norm)
             else:
                 scalars = grouped_update.update_ungrouped(layout, block, update, total.absent)
-        return BlockState(frame.version, update.out, before.slots, scalars)
+        return BlockState(reply.version, update.out, before.slots, scalars)
 
     def _accept(self, block: int, state: BlockState) -> bool:
         if state.digest() != self._unverified[block]:

@@ -18,7 +18,7 @@ from typing import Any, TypeAlias
 
 from paramserver.errors import FailedPrecondition, ParameterServerError
 from paramserver.model.spec import Mode, ModelSpec
-from paramserver.wire.frames import BUNDLED_POSITION_BYTES_MAX
+from paramserver.wire import runs
 from paramserver.wire.records import POSITION_BYTES_MAX, POSITION_KEY, STATE_BYTES_MAX, Record
 from paramserver.worker import plain_data
 from paramserver.worker.cluster.rank_lease import RankLease
@@ -56,6 +56,7 @@ class Positions:
         self.pending: bytes | None = None
         """The position of a push that has begun, and that some blocks may have applied."""
         self.storing = False
+        self._loop = asyncio.get_running_loop()
         self._confirming: asyncio.Task[None] | None = None
 
     async def restore(self, step: int) -> None:
@@ -96,18 +97,21 @@ class Positions:
             "push the batch from model.position to model.pending_position again, with position=model.pending_position",
         )
 
-    def fits_bundle(self, position: bytes) -> bool:
+    def fits_run(self, position: bytes) -> bool:
         """Return whether the record of a push with this position is small enough to be sent with the push."""
-        return len(self.applied or b"") + len(position) + RECORD_OVERHEAD_BYTES <= BUNDLED_POSITION_BYTES_MAX
+        return len(self.applied or b"") + len(position) + RECORD_OVERHEAD_BYTES <= runs.POSITION_BYTES_MAX
 
     def finish(self, step: int) -> None:
-        """Note the end of a step whose position is `pending`."""
+        """Note the end of a step whose position is `pending`. Any thread may call this."""
         if self.pending is None:
-            return  # Ctrl-C interrupted the end of a direct push after this call.
+            return  # Ctrl-C interrupted the end of the step after this call.
         elastic = self._spec.mode is Mode.ELASTIC
         self._end(certain=not elastic or self._lease.step <= step)
         if elastic and self.pending is None:
-            self._confirming = asyncio.create_task(self._confirm(self.record(step + 1, None)))
+            self._loop.call_soon_threadsafe(self._begin_confirming, self.record(step + 1, None))
+
+    def _begin_confirming(self, record: Record) -> None:
+        self._confirming = asyncio.create_task(self._confirm(record))
 
     async def store(self, step: int) -> None:
         """Make the record of the push that has begun durable."""

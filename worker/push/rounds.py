@@ -17,9 +17,7 @@ import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
 
-from paramserver.common.errors import Reason, Refusal
 from paramserver.errors import (
     FailedPrecondition,
     Gone,
@@ -29,16 +27,15 @@ from paramserver.errors import (
 from paramserver.model.spec import GRACE_MS_MAX
 from paramserver.numerics.codecs import Codec, Values
 from paramserver.numerics.gradient_codecs import payload_bytes
-from paramserver.wire.frames import Hello, PushKind
+from paramserver.wire.frames import PushKind
 from paramserver.wire.protos import RankView
 from paramserver.worker.cluster.catalogue import RoundStatus
 from paramserver.worker.cluster.rank_lease import RankLease, claim_free
-from paramserver.worker.concurrency.tasks import all_of
+from paramserver.worker.concurrency.tasks import first_of
 from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.round_buffers import NO_BUFFERS, Buffers
-from paramserver.worker.push.stream import GroupPusher
 from paramserver.worker.transport.refusals import LeaseGone
 from paramserver.worker.transport.retry import note_transfer
 from paramserver.worker.types.consistency import ANY, Consistency
@@ -90,8 +87,8 @@ class MemberEngine(Engine):
         if self._lease is not None:
             raise FailedPrecondition("this handle has joined already", "leave() first")
         self._changed = asyncio.Event()
-        self._lease = await claim_free(self._catalogue, self.model, self._take_place)
-        self._lease.start()
+        self._hold(lease := await claim_free(self._catalogue, self.model, self._take_place))
+        lease.start()
 
     async def _take_place(self, rank: int) -> RankLease:
         lease = RankLease(self._catalogue, self.model, rank, changed=self._changed.set, lost=self._place_lost)
@@ -108,7 +105,7 @@ class MemberEngine(Engine):
         if isinstance(error, RankTaken):
             self._changed.set()  # This member stalled until its lease expired, so it must claim another rank.
         else:
-            self._fail(error)
+            self.fail(error)
 
     async def _take_place_again(self, epoch: int) -> None:
         lease = self._held()
@@ -290,34 +287,26 @@ class MemberEngine(Engine):
         """Push under the roster in `view`. Return True if the round has ended, or False if the roster changed."""
         self._held().learn_view(view.number)
         self._changed.clear()
-        self._pushers = {
-            shard.group: GroupPusher(shard.group, network=self._network, routes=self._routes, owner=self)
-            for shard in self.model.shards
-        }
-        self._flight = None
+        self.flight, self.streams.outdated = None, self._changed.set  # `contribute` then asks for the current roster.
         control = StepControl(self.layout)
         first = self._held().rank == min(members_of(view), default=None)
         control.submit({*frozen, *buffers.absent(self.layout, first=first)}, buffers.flat)
         flight = self.begin(step, kind, gradient, tensors, control=control)
-        for pusher in self._pushers.values():
-            pusher.start()
+        self.streams.open(self._held())
+        self.streams.submit(flight)
         saying = asyncio.create_task(self._keep_saying(step, weight, view))
-        changed = asyncio.create_task(self._changed.wait())
         try:
-            waiting: list[asyncio.Future[Any]] = [flight.done, changed]
-            await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
-            if not flight.done.done():
-                return False
-            flight.done.result()
-            return True
+            await first_of(self._until_over(flight), self._changed.wait())
+            if flight.error is not None:
+                raise flight.error
+            return flight.is_over
         finally:
             saying.cancel()
-            changed.cancel()
-            await all_of(pusher.close() for pusher in self._pushers.values())
-            for task in self._finishing:
-                task.cancel()
-            if not flight.done.done():
-                self._flight = None
+            await self.streams.close()
+            flight.cancel_tasks()
+            if not flight.is_over:
+                flight.drop()
+                self.flight = None
 
     async def _keep_saying(self, step: int, weight: int, view: RankView) -> None:
         """Keep reporting ready, because a silent member is removed from the roster.
@@ -327,8 +316,8 @@ class MemberEngine(Engine):
         every_s, cut_off_s = min(SAY_S_MAX, max(0.1, self.model.spec.grace_ms / 4000)), 0.0
         while True:
             await asyncio.sleep(every_s)
-            flight, lease = self._flight, self._held()
-            reached = flight is None or all(self._pushers[group].answering is not None for group in flight.pending)
+            flight, lease, pushers = self.flight, self._held(), self.streams.pushers
+            reached = flight is None or all(pushers[group].answering is not None for group in flight.pending)
             cut_off_s = 0.0 if reached else cut_off_s + every_s
             try:
                 if cut_off_s < CUT_OFF_S:
@@ -343,12 +332,6 @@ class MemberEngine(Engine):
                 continue
             if now.number != view.number:
                 self._changed.set()
-
-    async def resolve(self, hello: Hello, refusal: Refusal) -> bool:
-        if refusal.reason in (Reason.VIEW_CHANGED, Reason.STALE_LEASE, Reason.RANK_TAKEN):
-            self._changed.set()  # `contribute` asks the metadata group for the current roster.
-            return False
-        return await super().resolve(hello, refusal)
 
     def why(self) -> str:
         """Describe which members the round is waiting for."""

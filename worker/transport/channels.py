@@ -22,11 +22,11 @@ from paramserver.net.channels import open_async_channel
 from paramserver.net.identity import Metadata
 from paramserver.net.tls import Certificates
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.frames import BlockFrame, PushFrame, decode_block, encode_push
+from paramserver.wire.frames import BlockFrame, decode_block
 from paramserver.worker.environment import AUTO, transport_from_environment
+from paramserver.worker.transport.lane_ports import LanePort, UnreachableLanePorts, opened
 from paramserver.worker.transport.lane_pull_client import PullLanes
-from paramserver.worker.transport.lane_push_client import LanePushStream, UnreachableLanePorts, opened
-from paramserver.worker.transport.network import READS, Method, PushMethod, PushStream, StreamEnded
+from paramserver.worker.transport.network import READS, Method, PushMethod, StreamEnded
 from paramserver.worker.transport.prepared_connections import PreparedConnection, open_connection
 
 MESSAGE_BYTES_MAX = 8 << 20
@@ -84,23 +84,21 @@ class GrpcNetwork:
                     raise problem from None
             raise refusal_of(error) from None
 
-    def push(self, address: str, method: PushMethod) -> PushStream:
-        # `wire.frames` encodes and decodes the frames, so gRPC handles only bytes.
+    def push(self, address: str, method: PushMethod) -> GrpcStream:
+        # `wire.runs` encodes and decodes the frames, so gRPC handles only bytes.
         stream: Any = self._channel(address).stream_stream(Method(method).path)(metadata=self.metadata())
-        call = GrpcPushStream(stream, connected=lambda: self.reachable(address))
-        return (
-            LanePushStream(call, address, self._unreachable, self._certificates)
-            if self._lanes and address not in self._unreachable
-            else call
-        )
+        call = GrpcStream(stream, connected=lambda: self.reachable(address))
+        if self._lanes and address not in self._unreachable:
+            call.lane_port = LanePort(address, self._unreachable, self._certificates)
+        return call
 
     async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
         name = READS[request.DESCRIPTOR.name].path
         method: Any = self._channel(address).unary_stream(name, request_serializer=_serialize)
 
-        def ask(lane: int, key: bytes) -> GrpcPushStream:
+        def ask(lane: int, key: bytes) -> GrpcStream:
             request.lane, request.lane_key = lane, key
-            return GrpcPushStream(method(request, timeout=timeout_s, metadata=self.metadata()))
+            return GrpcStream(method(request, timeout=timeout_s, metadata=self.metadata()))
 
         if request.lane and self._lanes and address not in self._unreachable:
             async with contextlib.aclosing(self._pull_lanes.frames(address, ask)) as frames:
@@ -118,7 +116,7 @@ class GrpcNetwork:
         stream: Any = self._channel(address).stream_stream(Method.PREPARE_LOOKUPS.path)(metadata=self.metadata())
         connect = partial(opened, address, unreachable=self._unreachable, certificates=self._certificates)
         uses_lane = self._lanes and address not in self._unreachable
-        return await open_connection(address, GrpcPushStream(stream), model, connect if uses_lane else None)
+        return await open_connection(address, GrpcStream(stream), model, connect if uses_lane else None)
 
     async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
         call = self._channel(address).unary_stream(
@@ -154,8 +152,12 @@ class GrpcNetwork:
         return channel
 
 
-class GrpcPushStream:
-    """Implements `paramserver.worker.transport.network.PushStream` with one grpc.aio call."""
+class GrpcStream:
+    """A grpc.aio call whose messages are bytes. It implements `paramserver.worker.transport.network.PushCall`."""
+
+    lane_port: LanePort | None = None
+    run_bytes = 512 << 10
+    """A leader sees a message only when all of it has arrived, so longer runs would leave a slow link idle."""
 
     def __init__(self, call: Any, connected: Callable[[], bool] = lambda: True) -> None:
         self._call = call
@@ -163,17 +165,8 @@ class GrpcPushStream:
         if hasattr(call, "_cython_call"):
             call._cython_call = _TrueStatus(call._cython_call)
 
-    async def send(self, frame: PushFrame) -> None:
-        await self.write(encode_push(frame))
-
-    async def receive(self) -> BlockFrame | None:
-        data = await self.read()
-        return None if data is None else decode_block(data)
-
     def cancel(self) -> None:
         self._call.cancel()
-
-    # --- The methods of `paramserver.worker.transport.lane_push_client.Call`
 
     async def write(self, data: bytes) -> None:
         try:

@@ -15,17 +15,31 @@ import contextlib
 from collections import deque
 from collections.abc import AsyncGenerator, Callable
 from functools import partial
+from typing import Protocol
 
 from paramserver.common.errors import Refusal
 from paramserver.net import lanes
 from paramserver.net.lane_threads import LaneCallbacks, LaneThreads, notify
 from paramserver.net.tls import Certificates
 from paramserver.wire.frames import BlockFrame, decode_block, join_block
-from paramserver.worker.transport.lane_push_client import AHEAD, END_S, Call, UnreachableLanePorts, opened
+from paramserver.worker.transport.lane_ports import END_S, UnreachableLanePorts, opened
 
+AHEAD = 2
+"""How many received blocks may wait for the event loop."""
 IDLE_S = 30.0
 REST_S = 1.0
 """How long to wait for the end frame after the caller has read all the blocks that it needs."""
+
+
+class Call(Protocol):
+    """The gRPC call of a pull."""
+
+    async def read(self) -> bytes | None:
+        """Return the next message, or None if the call ended successfully. Raise Refusal if it failed."""
+
+    def on_end(self, told: Callable[[], None]) -> None: ...
+
+    def cancel(self) -> None: ...
 
 
 class PullLane:

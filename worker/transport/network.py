@@ -11,8 +11,10 @@ from enum import StrEnum
 from typing import Any, Protocol, runtime_checkable
 
 from paramserver.net.identity import Metadata
-from paramserver.wire.frames import BlockFrame, PushFrame
+from paramserver.wire.frames import BlockFrame
 from paramserver.wire.methods import Method as Method
+from paramserver.wire.runs import Reply, Run
+from paramserver.worker.transport.lane_ports import LanePort
 
 READS = {method.request.DESCRIPTOR.name: method for method in (Method.PULL, Method.LOOKUP)}
 """Maps the type name of a request to the streaming call that `Network.pull` makes for it."""
@@ -24,20 +26,44 @@ class PushMethod(StrEnum):
 
 
 class StreamEnded(Exception):
-    """The stream accepts no more frames. Call `receive`, which raises the reason."""
+    """The stream accepts no more messages. Call `read`, which raises the reason."""
 
 
-class PushStream(Protocol):
-    """One PushPull or Initialize stream."""
+class PushCall(Protocol):
+    """The gRPC call of one PushPull or Initialize stream."""
 
-    async def send(self, frame: PushFrame) -> None:
-        """Send a frame, and return when flow control has accepted it. Raise StreamEnded if the stream has ended."""
+    lane_port: LanePort | None
+    """None if the stream must not use a data connection (lane)."""
 
-    async def receive(self) -> BlockFrame | None:
-        """Return the next response, or None if the stream ended successfully. Raise Refusal if it failed."""
+    @property
+    def run_bytes(self) -> int:
+        """The size of a run on this call, unless a single block is larger."""
+
+    async def write(self, data: bytes) -> None:
+        """Send a message, and return when flow control has accepted it. Raise StreamEnded if the call has ended."""
+
+    async def read(self) -> bytes | None:
+        """Return the next message, or None if the call ended successfully. Raise Refusal if it failed."""
 
     def cancel(self) -> None:
-        """End the stream immediately. Responses that have not been received are lost."""
+        """End the call immediately. Messages that have not been read are lost."""
+
+
+class Frames(Protocol):
+    @property
+    def runs(self) -> Sequence[Run]: ...
+
+
+class Conversation(Protocol):
+    """The content of a push stream. Any thread may call the methods, one at a time, and may repeat a call."""
+
+    def frames_after(self, last: Any, bytes_max: int) -> Frames | None:
+        """Return what to send after the earlier result `last`, which is None at first. None means nothing for now."""
+
+    def make_room(self, reply: Reply, sizes: Sequence[int]) -> list[memoryview]:
+        """Give a reply's blocks payloads of these sizes, and return those that must be filled."""
+
+    def received(self, reply: Reply) -> None: ...
 
 
 @runtime_checkable
@@ -65,7 +91,7 @@ class Network(Protocol):
     async def call(self, address: str, method: Method, request: Any, timeout_s: float) -> Any:
         """Make a unary call with a protobuf request, and return the response. Raise Refusal if it fails."""
 
-    def push(self, address: str, method: PushMethod) -> PushStream:
+    def push(self, address: str, method: PushMethod) -> PushCall:
         """Open a push stream. Raise Refusal if the server is already known to be unable to serve it."""
 
     def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:

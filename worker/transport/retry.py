@@ -99,18 +99,18 @@ class Budget:
         "_done",
         "_log_s",
         "_progress_s",
-        "_what",
         "advice",
         "groups",
         "recovery",
         "renews",
         "timeout_s",
+        "what",
     )
 
     def __init__(self, timeout_s: float, what: str, clock: Callable[[], float] = time.monotonic) -> None:
         check_timeout(timeout_s, what)
         self.timeout_s = timeout_s
-        self._what = what
+        self.what = what
         self._clock = clock
         self.renews = isinstance(timeout_s, DefaultTimeout)
         self.recovery: Recovery | None = None
@@ -165,7 +165,7 @@ class Budget:
                 text = f"waiting for the servers to recover: {recovery}"
         if text and now_s >= self._log_s and waited_s >= LOOKS_TO_LOG * self._interval_s:
             self._log_s = now_s + LOOKS_BETWEEN_LOGS * self._interval_s
-            log.warning("after %.0f s, %s is %s", waited_s, self._what, text)
+            log.warning("after %.0f s, %s is %s", waited_s, self.what, text)
         return not self.expired
 
     @property
@@ -185,7 +185,7 @@ class Budget:
             why = f"{why}; {diagnosis}" if why else diagnosis
         since = " of its last progress" * (self._deadline_s > self._began_s + self.timeout_s)
         hint = f"{_hint(why)}; {self.advice}" if self.advice else _hint(why)
-        return DeadlineExceeded(f"{self._what} was not done within {self.timeout_s:g} s{since}", hint, why=why)
+        return DeadlineExceeded(f"{self.what} was not done within {self.timeout_s:g} s{since}", hint, why=why)
 
     def check(self, why: str = "") -> None:
         """Raise DeadlineExceeded once the budget is used up."""

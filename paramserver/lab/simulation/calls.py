@@ -23,7 +23,9 @@ from paramserver.consensus.simulation.profile import between
 from paramserver.lab.simulation.line import Hosts, Line
 from paramserver.net.identity import Metadata
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.frames import BlockFrame, PushFrame, decode_block, encode_push
+from paramserver.wire.frames import BlockFrame, decode_block
+from paramserver.wire.runs import RUN_BYTES_MAX
+from paramserver.worker.transport.lane_ports import LanePort
 from paramserver.worker.transport.network import READS, Method, PushMethod, StreamEnded
 from paramserver.worker.transport.prepared_connections import PreparedConnection, open_connection
 
@@ -140,6 +142,7 @@ class Call:
         lame: bool = False,
     ) -> None:
         self.client = ClientEnd()
+        self.random = caller.random
         self._metadata = metadata
         self._caller = caller
         self._context: ServerContext | None = None
@@ -258,21 +261,27 @@ class Caller:
         return answer
 
 
-class SimulatedPushStream:
-    """A simulated `paramserver.worker.transport.network.PushStream`."""
+class SimulatedPushCall:
+    """A simulated `paramserver.worker.transport.network.PushCall`."""
+
+    lane_port: LanePort | None = None
 
     def __init__(self, call: Call) -> None:
         self._call = call
 
-    async def send(self, frame: PushFrame) -> None:
+    @property
+    def run_bytes(self) -> int:
+        """A random size for each run, so that ranks and retries cut their steps differently."""
+        return RUN_BYTES_MAX >> self._call.random.choice((0, 0, 8, 9, 10, 22))
+
+    async def write(self, data: bytes) -> None:
         if self._call.client.over:
             raise StreamEnded
-        self._call.send(bytes(encode_push(frame)))
+        self._call.send(data)
         await asyncio.sleep(0)
 
-    async def receive(self) -> BlockFrame | None:
-        data = await self._call.client.reply()
-        return None if data is None else decode_block(data)
+    async def read(self) -> bytes | None:
+        return await self._call.client.reply()
 
     def cancel(self) -> None:
         self._call.close()
@@ -307,8 +316,8 @@ class SimulatedNetwork:
             await self._caller.unary(self._caller.find(address), method, data, timeout_s, metadata)
         )
 
-    def push(self, address: str, method: PushMethod) -> SimulatedPushStream:
-        return SimulatedPushStream(Call(self._caller, self._caller.find(address), method, None, self.metadata()))
+    def push(self, address: str, method: PushMethod) -> SimulatedPushCall:
+        return SimulatedPushCall(Call(self._caller, self._caller.find(address), method, None, self.metadata()))
 
     async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
         async for data in self._replies(address, READS[request.DESCRIPTOR.name], request, timeout_s):

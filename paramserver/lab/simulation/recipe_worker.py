@@ -32,8 +32,9 @@ from paramserver.model.plan import StepPlan
 from paramserver.model.spec import Mode
 from paramserver.numerics.codecs import floats
 from paramserver.server.shard.machine.rank_values import GATHER_STEPS_KEPT
-from paramserver.wire.frames import BlockFrame, PushKind
+from paramserver.wire.frames import PushKind
 from paramserver.wire.records import Record
+from paramserver.wire.runs import BlockReply, Reply
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.local_update import LocalStep
@@ -208,16 +209,16 @@ class RecipeWorker(SimulatedWorker):
         """
         summed, applied = local.summed, local.applied
 
-        def counted_sum(frame: BlockFrame) -> None:
-            before = local.sums().get(frame.block)
-            summed(frame)
-            after = local.sums()[frame.block]
+        def counted_sum(block: int, arrived: BlockReply, divisor: int) -> None:
+            before = local.sums().get(block)
+            summed(block, arrived, divisor)
+            after = local.sums()[block]
             if before is not None and before.values is not None and after.values is not None:
                 other = floats(before.values).tobytes() != floats(after.values).tobytes()
                 self._counts["returned sums computed differently"] += other
 
-        def counted_update(frame: BlockFrame) -> bool:
-            done = applied(frame)
+        def counted_update(block: int, arrived: BlockReply, reply: Reply) -> bool:
+            done = applied(block, arrived, reply)
             self._counts["blocks updated locally" if done else "blocks pulled with their state"] += 1
             return done
 

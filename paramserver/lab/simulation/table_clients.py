@@ -33,7 +33,7 @@ from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.engine import Engine
-from paramserver.worker.push.flight import StepInFlight
+from paramserver.worker.push.step_in_flight import StepInFlight
 from paramserver.worker.tables.gradient import Payloads, summed_rows
 from paramserver.worker.tables.lookup import LookupResult, RowReader
 from paramserver.worker.transport.network import Network

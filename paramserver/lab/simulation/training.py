@@ -26,7 +26,7 @@ from paramserver.consensus.simulation.faults import Fault
 from paramserver.consensus.simulation.profile import Profile, between
 from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.schedule import stream
-from paramserver.lab.simulation.calls import Call, Caller, SimulatedNetwork, SimulatedPushStream, node_of, unavailable
+from paramserver.lab.simulation.calls import Call, Caller, SimulatedNetwork, SimulatedPushCall, node_of, unavailable
 from paramserver.lab.simulation.course import Course
 from paramserver.lab.simulation.memory import MemoryFlip, WrongMemory
 from paramserver.lab.simulation.reference import Training
@@ -34,7 +34,7 @@ from paramserver.lab.simulation.system import SystemLoad, draw_system_case, run_
 from paramserver.lab.simulation.worker import SimulatedWorker
 from paramserver.server.shard.leader.leader import ShardLeader
 from paramserver.server.shard.reads.blocks import BlockRead, Value, Waiter
-from paramserver.wire.frames import BlockFrame
+from paramserver.wire.runs import decode_reply
 from paramserver.worker.transport.network import PushMethod
 from paramserver.worker.types.tensors import Tensors
 
@@ -47,7 +47,7 @@ SETUP_MS = 1500
 """The time that workers usually need to create and open the model. Most faults should come after it."""
 
 
-class ImpatientStream(SimulatedPushStream):
+class ImpatientStream(SimulatedPushCall):
     """A push stream that fails when no frame arrives in time. It also counts the responses."""
 
     def __init__(self, call: Call, caller: Caller, patience_ms: tuple[int, int]) -> None:
@@ -56,10 +56,10 @@ class ImpatientStream(SimulatedPushStream):
         self._counts = caller.cluster.counts
         self._patience_ms = patience_ms
 
-    async def receive(self) -> BlockFrame | None:
+    async def read(self) -> bytes | None:
         try:
             async with asyncio.timeout(between(self._random, self._patience_ms) / 1000):
-                frame = await super().receive()
+                data = await super().read()
         except TimeoutError:
             self._counts["rank: deadline"] += 1
             self.cancel()
@@ -67,9 +67,9 @@ class ImpatientStream(SimulatedPushStream):
         except Refusal as refusal:
             self._counts[f"rank: {refusal.reason.value}"] += 1
             raise
-        if frame is not None:
-            self._counts[f"rank: {frame.status.name}"] += 1
-        return frame
+        if data is not None:
+            self._counts[f"rank: {decode_reply(data).status.name}"] += 1
+        return data
 
 
 class ImpatientNetwork(SimulatedNetwork):
@@ -77,7 +77,7 @@ class ImpatientNetwork(SimulatedNetwork):
         super().__init__(caller)
         self._patience_ms = caller.random.choice(PATIENCE_MS)
 
-    def push(self, address: str, method: PushMethod) -> SimulatedPushStream:
+    def push(self, address: str, method: PushMethod) -> SimulatedPushCall:
         if method != "Data/PushPull":
             return super().push(address, method)
         call = Call(self._caller, node_of(address), method, None, self.metadata(), lame=True)

@@ -187,7 +187,7 @@ class SimulatedWorker:
             replicas=self._replicas(),
         )
         engine = self.engine(reader, codec=training.codecs.push[self.rank], local_update=self.local_update)
-        engine.nearby_bytes_min = 0
+        engine.missing_weights.nearby_bytes_min = 0
         reading: asyncio.Task[None] | None = None
         try:
             await engine.claim(self.rank)

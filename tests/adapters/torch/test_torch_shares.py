@@ -25,7 +25,7 @@ from paramserver.torch import DiLoCo, DistributedOptimizer
 from paramserver.worker.adapters.pytorch.common import exchange
 from paramserver.worker.adapters.pytorch.common.process_group import set_local_part
 from paramserver.worker.api.model.model import components
-from paramserver.worker.push.group_step import GroupStep
+from paramserver.worker.push.shard_push import ShardPush
 from tests.adapters import devices
 from tests.adapters.torch.processes import Processes, groups
 
@@ -299,14 +299,14 @@ def test_the_others_take_the_share_of_a_process_that_cannot_reach_the_servers(pr
 
 def die_in_step_1(server, **options):
     """Process 1 kills a server in the middle of step 0, and itself in the middle of step 1."""
-    handle_answer, victims = GroupStep.handle_answer, {0: server, 1: os.getpid()}
+    handle, victims = ShardPush.handle, {0: server, 1: os.getpid()}
 
-    def answered(self, frame):
-        if (acknowledged := handle_answer(self, frame)) and self.kind.name == "GRADIENT" and self.step in victims:
-            os.kill(victims.pop(self.step), signal.SIGKILL)
-        return acknowledged
+    def answered(self, reply):
+        handle(self, reply)
+        if reply.status.name == "APPLIED" and (victim := victims.pop(self.step, None)):
+            os.kill(victim, signal.SIGKILL)
 
-    with mock.patch.object(GroupStep, "handle_answer", answered if dist.get_rank() else handle_answer):
+    with mock.patch.object(ShardPush, "handle", answered if dist.get_rank() else handle):
         train(**options)
 
 

@@ -18,7 +18,8 @@ from paramserver.worker.adapters.pytorch.common import fingerprint
 from paramserver.worker.adapters.pytorch.optimizer.weights import changes, transfer
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
 from paramserver.worker.pull import puller
-from paramserver.worker.push.group_step import GroupStep
+from paramserver.worker.push.arrivals import Arrivals
+from paramserver.worker.push.contributions import Contributions
 from tests.adapters.devices import DEVICE
 from tests.adapters.torch.ranks import Job, assert_close, assert_equal
 
@@ -68,31 +69,27 @@ def adamw(net, everything=False):
 def traffic(monkeypatch):
     """Counts the payload bytes that steps send and receive, and those of pulls. A retry is not counted again."""
     counts, seen, lock = Counter(), {}, threading.Lock()
-    original_frame, original_handle_answer, original_copy_block = (
-        GroupStep._frame,
-        GroupStep.handle_answer,
-        puller.copy_block,
-    )
+    of_block, store, copy_block = Contributions.of_block, Arrivals.store, puller.copy_block
 
-    def count(what, owner, given):
-        key = what, id(owner), given.block, getattr(given, "version", 0)
+    def count(what, owner, block, given):
+        key = what, id(owner), block, getattr(given, "version", 0)
         with lock:
             if len(given.payload) and key not in seen:
                 seen[key] = owner
                 counts[what] += len(given.payload)
         return given
 
-    def count_frame(self, block):
-        return count("sent", self, original_frame(self, block))
+    def count_sent(self, block, *more):
+        return count("sent", self, block, of_block(self, block, *more))
 
-    def count_answer(self, given):
-        return original_handle_answer(self, count("received", self, given))
+    def count_received(self, block, given, reply):
+        return store(self, block, count("received", self, block, given), reply)
 
     def count_pull(given, layout, target, *more):
-        return original_copy_block(count("pulled", target, given), layout, target, *more)
+        return copy_block(count("pulled", target, given.block, given), layout, target, *more)
 
-    monkeypatch.setattr(GroupStep, "_frame", count_frame)
-    monkeypatch.setattr(GroupStep, "handle_answer", count_answer)
+    monkeypatch.setattr(Contributions, "of_block", count_sent)
+    monkeypatch.setattr(Arrivals, "store", count_received)
     monkeypatch.setattr(puller, "copy_block", count_pull)
     return counts
 
@@ -250,14 +247,12 @@ def test_servers_that_report_no_checksum_give_the_same_result(servers, monkeypat
     """Responses without a payload carry a zero checksum. The scenario that unfreezes a parameter across a restart
     still passes.
     """
-    original_handle_answer = GroupStep.handle_answer
-    monkeypatch.setattr(
-        GroupStep,
-        "handle_answer",
-        lambda self, response: original_handle_answer(
-            self, response if len(response.payload) else replace(response, crc=0)
-        ),
-    )
+    store = Arrivals.store
+
+    def without_checksum(self, block, arrived, reply):
+        return store(self, block, arrived if len(arrived.payload) else replace(arrived, crc=0), reply)
+
+    monkeypatch.setattr(Arrivals, "store", without_checksum)
     test_a_parameter_may_be_unfrozen_later_on_one_rank_and_across_a_restart(servers)
 
 

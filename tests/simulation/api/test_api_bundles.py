@@ -54,7 +54,7 @@ def test_large_position_is_stored_before_its_push(entries, client):
     with opened(client) as model:
         entries.clear()
         push(model, "x" * 30_000)
-        assert len(entries) == 3
+        assert len(entries) == 2
     assert len(opened(client).position) == 30_000
 
 

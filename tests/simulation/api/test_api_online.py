@@ -11,7 +11,7 @@ from paramserver.worker import plain_data
 from paramserver.worker.api.model.model import steps_of
 from paramserver.worker.checkpoint import files
 from paramserver.worker.push import gradients
-from paramserver.worker.push.group_step import GroupStep
+from paramserver.worker.push.shard_push import ShardPush
 from paramserver.worker.tables import gradient as row_gradients
 from tests.abandoning import abandon_push
 from tests.process.online_helpers import COMPAT, DENSE, MODES, counter, dense, events, rows, table
@@ -26,9 +26,11 @@ def mixed(client, name, **options):
 
 def push_half(client, model, monkeypatch, count, position):
     """Push to the first data group only, and close the handle."""
-    next_frame, step = GroupStep.next_frame, model.step
+    run_from, step = ShardPush.run_from, model.step
     with monkeypatch.context() as patch:
-        patch.setattr(GroupStep, "next_frame", lambda self: next_frame(self) if 0 in self.unacknowledged else None)
+        patch.setattr(
+            ShardPush, "run_from", lambda self, *at: run_from(self, *at) if 0 in self.unacknowledged else None
+        )
         model.push(events(count), position=position)
         abandon_push(model)
         while client.model(model.name).pull(consistency=paramserver.LINEARIZABLE).versions[0] <= step:
@@ -148,7 +150,7 @@ def test_elastic_rank_repeats_only_a_batch_whose_outcome_is_unknown(client, monk
     leaving = opened(1)
     assert (leaving.position, leaving.pending_position, "may count twice" in caplog.text) == (1, None, False)
     with monkeypatch.context() as patch:
-        patch.setattr(GroupStep, "next_frame", lambda self: None)
+        patch.setattr(ShardPush, "run_from", lambda self, *at: None)
         leaving.push(events(1), position=2)
         abandon_push(leaving)
         while steps_of(leaving).get_record(2, "position", 1, None)[0].step < 2:

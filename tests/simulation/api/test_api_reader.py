@@ -21,7 +21,7 @@ from paramserver.server.rpc import reader as service
 from paramserver.server.shard.machine.commands import DeleteShard
 from paramserver.v1.reader_pb2 import GetTensorsRequest
 from paramserver.wire.methods import Method
-from paramserver.worker.push.row_step import RowStep
+from paramserver.worker.push.shard_push import ShardPush
 from tests.process.every_group import divide_all_tables
 from tests.simulation.api.reader_calls import (
     HOLDERS,
@@ -159,8 +159,8 @@ def test_a_synchronous_model_is_read_at_one_version(client, node, monkeypatch):
     """Step 1 reaches only the first group, so version 1 is the newest complete one."""
     count(model := counter(client)).result()
     assert counts(get_rows(client, node, "m", {"ids": KEYS})) == {1}
-    send = RowStep.next_frame
-    monkeypatch.setattr(RowStep, "next_frame", lambda self: None if self._number else send(self))
+    send = ShardPush.run_from
+    monkeypatch.setattr(ShardPush, "run_from", lambda self, *at: None if self.blocks.position else send(self, *at))
     count(model)
     sleep(1)
     assert {get_rows(client, SPARE, "m", {"ids": [key]}).version for key in KEYS[:12]} == {1, 2}

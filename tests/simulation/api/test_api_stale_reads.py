@@ -16,7 +16,7 @@ from paramserver.server.reads.by_name.routing import Router
 from paramserver.server.reads.local_rows import LocalRows
 from paramserver.server.reads.pull import PullService
 from paramserver.worker.pull.replicas import PullPolicy, ReplicaChooser
-from paramserver.worker.push.row_step import RowStep
+from paramserver.worker.push.shard_push import ShardPush
 from tests.process.every_group import divide_all_tables
 from tests.simulation.api.cluster import SimulatedCluster
 from tests.simulation.api.reader_calls import HOLDERS, SPARE, ClusterWithSpare, get_rows, matrices
@@ -57,8 +57,8 @@ def add_one(worker, keys=KEYS):
 
 def begin_half_a_step(cluster, worker, monkeypatch):
     """Let a step that changes other keys reach all parts but the first."""
-    send = RowStep.next_frame
-    monkeypatch.setattr(RowStep, "next_frame", lambda self: send(self) if self._number else None)
+    send = ShardPush.run_from
+    monkeypatch.setattr(ShardPush, "run_from", lambda self, *at: send(self, *at) if self.blocks.position else None)
     add_one(worker, KEYS + len(KEYS))
     sleep(2)
     shards = [shard for machine in cluster.machines for shard in machine.server.parts.shards_here()]

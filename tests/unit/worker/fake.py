@@ -11,7 +11,7 @@ import hashlib
 import threading
 from collections.abc import AsyncGenerator, Callable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -23,8 +23,9 @@ from paramserver.net.identity import Metadata
 from paramserver.numerics.codecs import Codec, encode, floats
 from paramserver.numerics.gradient_codecs import received
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushFrame, PushKind
+from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushKind, decode_hello
 from paramserver.wire.protos import spec_from_proto, spec_to_proto
+from paramserver.wire.runs import RUN_BYTES_MAX, BlockReply, Reply, decode_run, encode_reply
 from paramserver.worker.transport.network import Method, PushMethod, StreamEnded
 
 CLUSTER = bytes(range(16))
@@ -39,6 +40,19 @@ def unavailable(message: str = "connection refused") -> Refusal:
     return Refusal(Reason.NOT_READY, message, code="UNAVAILABLE")
 
 
+class Frame(NamedTuple):
+    """One block of a run. The fake handles and answers each block separately."""
+
+    block: int
+    step: int
+    hold: bool
+    kind: PushKind
+    codec: Any
+    crc: int
+    payload: bytes
+    want_weights: bool
+
+
 @dataclass(eq=False)
 class Stream:
     """The server's end of a push stream."""
@@ -49,15 +63,15 @@ class Stream:
     deliver: Deliver
     hello: Hello | None = None
     ended: bool = False
-    held: list[PushFrame] = field(default_factory=list)
+    held: list[Frame] = field(default_factory=list)
     """The frames that wait for a RELEASE."""
 
-    def take(self, frame: PushFrame) -> None:
-        self.cluster.take(self, frame)
+    def take(self, data: bytes) -> None:
+        self.cluster.take(self, data)
 
-    def reply(self, frame: BlockFrame) -> None:
+    def reply(self, reply: Reply) -> None:
         if not self.ended:
-            self.deliver(frame)
+            self.deliver(encode_reply(reply))
 
     def end(self, why: Refusal | None) -> None:
         if not self.ended:
@@ -87,7 +101,7 @@ class FakeModel:
     weights: dict[int, np.ndarray] = field(default_factory=dict)
     before: dict[int, np.ndarray] = field(default_factory=dict)
     versions: dict[int, int] = field(default_factory=dict)
-    sums: dict[int, dict[int, PushFrame]] = field(default_factory=dict)
+    sums: dict[int, dict[int, Frame]] = field(default_factory=dict)
 
     def group_of(self, block: int) -> int:
         return next(group for group, first, count in self.shards if first <= block < first + count)
@@ -196,19 +210,22 @@ class FakeCluster:
 
     # --- push streams
 
-    def take(self, stream: Stream, frame: PushFrame) -> None:
+    def take(self, stream: Stream, data: bytes) -> None:
         with self.lock:
             if stream.ended:
                 return
             try:
-                self._take(stream, frame)
+                if stream.hello is None:
+                    self._open(stream, decode_hello(data))
+                    return
+                run = decode_run(data)
+                for block, one in enumerate(run.blocks, run.block):
+                    fields = one.kind, one.codec, one.crc, one.payload, one.want_weights
+                    self._take(stream, Frame(block, run.step, run.hold, *fields))
             except Refusal as rejection:
                 stream.end(rejection)
 
-    def _take(self, stream: Stream, frame: PushFrame) -> None:
-        if frame.hello is not None:
-            self._open(stream, frame.hello)
-            return
+    def _take(self, stream: Stream, frame: Frame) -> None:
         hello = stream.hello
         assert hello is not None
         model = self.models[hello.model]
@@ -224,13 +241,13 @@ class FakeCluster:
         if frame.kind is PushKind.INITIAL:
             model.weights[frame.block] = np.frombuffer(bytes(frame.payload), np.float32)
             model.versions[frame.block] = 0
-            stream.reply(BlockFrame(block=frame.block, step=0, version=0, status=BlockStatus.STORED))
+            stream.reply(Reply(block=frame.block, status=BlockStatus.STORED))
         elif frame.hold:
             stream.held.append(frame)
         else:
             self._gradient(stream, model, hello.rank, frame)
 
-    def _gradient(self, stream: Stream, model: FakeModel, rank: int, frame: PushFrame) -> None:
+    def _gradient(self, stream: Stream, model: FakeModel, rank: int, frame: Frame) -> None:
         version = model.versions[frame.block]
         if frame.step < version:
             self._answer(stream, model, frame, BlockStatus.DUPLICATE)
@@ -259,9 +276,9 @@ class FakeCluster:
             if hello.view != model.view:
                 raise Refusal(Reason.VIEW_CHANGED, f"view {model.view}", view=model.view)
         stream.hello = hello
-        stream.reply(BlockFrame(block=0, step=0, version=0, status=BlockStatus.STREAM_OPEN))
+        stream.reply(Reply(status=BlockStatus.STREAM_OPEN, runs=True))
 
-    def _contribute(self, model: FakeModel, rank: int, frame: PushFrame) -> None:
+    def _contribute(self, model: FakeModel, rank: int, frame: Frame) -> None:
         block = frame.block
         open_sum = model.sums.setdefault(block, {})
         open_sum[rank] = frame
@@ -291,7 +308,7 @@ class FakeCluster:
                     continue
                 self._answer(stream, model, open_sum[hello.rank], BlockStatus.APPLIED)
 
-    def apply(self, model: FakeModel, block: int, contributions: dict[int, PushFrame]) -> None:
+    def apply(self, model: FakeModel, block: int, contributions: dict[int, Frame]) -> None:
         weights = model.weights[block]
         total = np.zeros_like(weights)
         for rank in sorted(contributions):
@@ -305,7 +322,7 @@ class FakeCluster:
         model.versions[block] += 1
         self.applied.append((block, model.versions[block]))
 
-    def _answer(self, stream: Stream, model: FakeModel, frame: PushFrame, status: BlockStatus) -> None:
+    def _answer(self, stream: Stream, model: FakeModel, frame: Frame, status: BlockStatus) -> None:
         block, step = frame.block, frame.step
         wants = frame.want_weights or (stream.hello is not None and stream.hello.want_weights)
         codec = self.old_codec or (stream.hello.weights_codec if stream.hello is not None else Codec.FP32)
@@ -317,7 +334,7 @@ class FakeCluster:
             crc ^= 1
         version = model.versions[block]
         stream.reply(
-            BlockFrame(block=block, step=step, version=version, status=status, codec=codec, crc=crc, payload=payload)
+            Reply(block=block, step=step, version=version, status=status, blocks=[BlockReply(codec, crc, payload)])
         )
 
     # --- unary calls
@@ -552,8 +569,8 @@ class FakeNetwork:
         await asyncio.sleep(0)
         return self.cluster.call(address, method, request)
 
-    def push(self, address: str, method: PushMethod) -> FakePushStream:
-        return FakePushStream(self.cluster, address, method, self._queue())
+    def push(self, address: str, method: PushMethod) -> FakePushCall:
+        return FakePushCall(self.cluster, address, method, self._queue())
 
     async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
         await asyncio.sleep(0)
@@ -585,25 +602,28 @@ class FakeNetwork:
         return queue, deliver
 
 
-class FakePushStream:
+class FakePushCall:
+    lane_port = None
+    run_bytes = RUN_BYTES_MAX
+
     def __init__(
         self, cluster: FakeCluster, address: str, method: PushMethod, queue: tuple[asyncio.Queue[Any], Deliver]
     ) -> None:
         self._queue, deliver = queue
         self._stream = cluster.push(address, method, deliver)
 
-    async def send(self, frame: PushFrame) -> None:
+    async def write(self, data: bytes) -> None:
         await asyncio.sleep(0)
         if self._stream.ended:
             raise StreamEnded
-        self._stream.take(frame)
+        self._stream.take(data)
 
-    async def receive(self) -> BlockFrame | None:
+    async def read(self) -> bytes | None:
         item = await self._queue.get()
         if isinstance(item, Refusal):
             raise item
-        frame: BlockFrame | None = item
-        return frame
+        data: bytes | None = item
+        return data
 
     def cancel(self) -> None:
         with self._stream.cluster.lock:

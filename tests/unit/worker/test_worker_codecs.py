@@ -16,12 +16,12 @@ from paramserver.model.spec import ModelSpec, TensorSpec
 from paramserver.numerics import codecs
 from paramserver.numerics.codecs import Codec, Encoded, encode
 from paramserver.numerics.optimizers import sgd
-from paramserver.wire.frames import BlockFrame, BlockStatus, PushKind
+from paramserver.wire.frames import BlockStatus
 from paramserver.worker.checkpoint.file_flat import FileFlat
-from paramserver.worker.push import group_step
-from paramserver.worker.push.group_step import GroupStep
+from paramserver.worker.push import contributions, initial_values
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, gradients, initial, model_of
+from tests.unit.worker.pushes import acknowledge, blocks_of, shard_push
 
 LOSSY = ("bf16", "fp16")
 
@@ -162,26 +162,25 @@ def test_codec_overflow_follows_the_non_finite_policy() -> None:
 # --- the bytes of a step --------------------------------------------------------------------------------------------
 
 
-def test_initial_values_are_read_again_instead_of_kept():
-    """Resent initial blocks are read from their source again, so that a large checkpoint does not accumulate in
-    memory.
-    """
-    read = []
+def test_initial_values_are_read_only_shortly_before_they_are_stored(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A checkpoint of 200 blocks does not accumulate in memory, because few blocks per group are held at a time."""
+    read, most = [], 0
+    size = 200 * 1024
 
     class Recording(FileFlat):
         def __getitem__(self, place):
+            nonlocal most
             read.append(weakref.ref(values := super().__getitem__(place)))
+            most = max(most, sum(reference() is not None for reference in read))
             return values
 
-    layout = Layout(ModelSpec("m", (TensorSpec("w", (3000,)),), sgd(0.1), 1, block_bytes=4096))
-    values = np.arange(3000, dtype=np.float32)
-    source = Recording(3000, [(0, values)])
-    step = GroupStep(step=0, blocks=range(3), layout=layout, kind=PushKind.INITIAL, gradient=source, weights=None)
-    for _ in range(2):
-        assert b"".join(bytes(step.next_frame().payload) for _ in range(3)) == values.tobytes()
-        assert [reference() is None for reference in read] == [True] * len(read)
-        step.rewind()
-    assert len(read) == 6
+    values, cluster = np.arange(size, dtype=np.float32), FakeCluster(1)
+    monkeypatch.setattr(initial_values, "_laid_out", lambda *_: Recording(size, [(0, values)]))
+    with client_of(cluster) as client:
+        client.model("large", optimizer=sgd(0.1), initial={"w": values}, block_bytes=4096)
+    assert b"".join(payload for _, _, payload in cluster.payloads) == values.tobytes()
+    assert len(read) == 200
+    assert most <= initial_values.AHEAD_BLOCKS + 2
 
 
 @pytest.mark.parametrize("codec", tuple(Codec))
@@ -195,25 +194,13 @@ def test_block_is_encoded_once_and_resent_unchanged(codec: Codec, monkeypatch: p
         encoded.append(which)
         return encode(which, values)
 
-    monkeypatch.setattr(group_step, "encode", counting)
+    monkeypatch.setattr(contributions, "encode", counting)
     layout = Layout(ModelSpec("m", (TensorSpec("w", (3000,)),), sgd(0.1), 1, block_bytes=4096))
     gradient = np.random.default_rng(1).standard_normal(3000, dtype=np.float32)
-    step = GroupStep(
-        step=0,
-        blocks=range(3),
-        layout=layout,
-        kind=PushKind.GRADIENT,
-        gradient=gradient,
-        weights=None,
-        codec=codec,
-    )
-    first = [step.next_frame() for _ in range(3)]
-    step.rewind()
-    again = [step.next_frame() for _ in range(3)]
+    step = shard_push(layout, gradient, codec=codec)
+    first, again = blocks_of(step), blocks_of(step)
     assert encoded == [codec] * 3
     for frame, resent in zip(first, again, strict=True):
-        assert frame is not None
-        assert resent is not None
         assert (frame.codec, frame.crc) == (resent.codec, resent.crc)
         assert frame.payload is resent.payload
     assert isinstance(codecs.received(codec, first[0].payload, 1024), Encoded) == (codec is not Codec.FP32)  # type: ignore[union-attr]
@@ -223,23 +210,9 @@ def test_acknowledged_payload_is_freed() -> None:
     """Two blocks are sent and one is acknowledged. Only the other block's payload stays in memory."""
     layout = Layout(ModelSpec("m", (TensorSpec("w", (2048,)),), sgd(0.1), 1, block_bytes=4096))
     gradient = np.ones(2048, np.float32)
-    step = GroupStep(
-        step=0,
-        blocks=range(2),
-        layout=layout,
-        kind=PushKind.GRADIENT,
-        gradient=gradient,
-        weights=None,
-        codec=Codec.BF16,
-    )
-    held: list[weakref.ref[Any]] = []
-    for _ in range(2):
-        frame = step.next_frame()
-        assert frame is not None
-        assert isinstance(frame.payload, memoryview)
-        held.append(weakref.ref(frame.payload))
-        del frame
-    step.handle_answer(BlockFrame(block=1, step=0, version=1, status=BlockStatus.APPLIED))
+    step = shard_push(layout, gradient, codec=Codec.BF16)
+    held = [weakref.ref(block.payload) for block in blocks_of(step)]
+    acknowledge(step, 1)
     assert [reference() is not None for reference in held] == [True, False]
 
 

@@ -15,39 +15,23 @@ from paramserver.numerics.codecs import floats
 from paramserver.numerics.gradient_codecs import encode, payload_bytes, received
 from paramserver.numerics.optimizers import sgd
 from paramserver.numerics.types import GradientCodec
-from paramserver.wire.frames import BlockFrame, BlockStatus, PushKind
 from paramserver.worker.push.error_feedback import ErrorFeedback
-from paramserver.worker.push.group_step import GroupStep
+from paramserver.worker.push.shard_push import ShardPush
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, gradients, initial, model_of
+from tests.unit.worker.pushes import acknowledge, blocks_of, shard_push
 
 CODECS = tuple(GradientCodec)
 ELEMENTS = 2500
 LAYOUT = Layout(ModelSpec("m", (TensorSpec("w", (ELEMENTS,)),), sgd(0.1), 1, block_bytes=4096))
 
 
-def step_of(feedback: ErrorFeedback, codec: GradientCodec, number: int, gradient: np.ndarray) -> GroupStep:
-    return GroupStep(
-        step=number,
-        blocks=range(3),
-        layout=LAYOUT,
-        kind=PushKind.GRADIENT,
-        gradient=gradient,
-        weights=None,
-        codec=codec,
-        feedback=feedback,
-    )
+def step_of(feedback: ErrorFeedback, codec: GradientCodec, number: int, gradient: np.ndarray) -> ShardPush:
+    return shard_push(LAYOUT, gradient, step=number, codec=codec, feedback=feedback)
 
 
-def send_blocks(step: GroupStep) -> list[bytes]:
-    frames = [step.next_frame() for _ in range(3)]
-    return [bytes(frame.payload) for frame in frames if frame is not None]
-
-
-def acknowledge(step: GroupStep, *blocks: int) -> None:
-    for block in blocks:
-        applied = BlockFrame(block=block, step=step.step, version=step.step + 1, status=BlockStatus.APPLIED)
-        assert step.handle_answer(applied)
+def send_blocks(step: ShardPush) -> list[bytes]:
+    return [bytes(block.payload) for block in blocks_of(step)]
 
 
 @pytest.mark.parametrize("codec", CODECS)
@@ -60,7 +44,6 @@ def test_residual_advances_only_for_acknowledged_blocks(codec: GradientCodec) ->
     feedback.begin(0)
     begun = step_of(feedback, codec, 0, gradient)
     first = send_blocks(begun)
-    begun.rewind()
     assert send_blocks(begun) == first  # a new stream
     feedback.begin(0)
     again = step_of(feedback, codec, 0, gradient)

@@ -21,12 +21,12 @@ from paramserver import errors
 from paramserver.common.errors import ERROR_METADATA_KEY, Reason, Refusal
 from paramserver.net.channels import open_async_channel
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.frames import Hello, decode_push, encode_block
+from paramserver.wire.frames import Hello, encode_block
 from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.concurrency.event_loop import LoopThread
-from paramserver.worker.push.stream import GroupPusher
+from paramserver.worker.push.pusher import GroupPusher
 from paramserver.worker.transport import channels
-from paramserver.worker.transport.channels import GrpcPushStream
+from paramserver.worker.transport.channels import GrpcStream
 from paramserver.worker.transport.network import Method, PushMethod, StreamEnded
 from tests.unit.worker.fake import FakeCluster
 from tests.unit.worker.helpers import BLOCKS, applied_once, gradients, initial, model_of, until
@@ -94,7 +94,7 @@ class GrpcNode(grpc.GenericRpcHandler):
         def take() -> None:
             try:
                 for data in frames:
-                    stream.take(decode_push(data))
+                    stream.take(data)
             except grpc.RpcError:
                 pass
 
@@ -104,7 +104,7 @@ class GrpcNode(grpc.GenericRpcHandler):
         while (item := responses.get()) is not None:
             if isinstance(item, Refusal):
                 _abort(context, item)
-            yield encode_block(item)
+            yield item
 
     def _pull(self, request: Any, context: grpc.ServicerContext) -> Iterator[bytes]:
         for frame in self._guard(context, self._cluster.pull, self.address, request):
@@ -267,7 +267,7 @@ def test_a_failed_write_keeps_the_servers_status(wrapped: bool) -> None:
             call = channel.stream_stream("/test/Push")()
             call._cython_call = FailingWrites(call._cython_call)
             with pytest.raises(StreamEnded if wrapped else grpc.aio.AioRpcError):
-                await (GrpcPushStream(call) if wrapped else call).write(b"")
+                await (GrpcStream(call) if wrapped else call).write(b"")
             return await call.code()
 
     handler = grpc.method_handlers_generic_handler("test", {"Push": grpc.stream_stream_rpc_method_handler(reject)})

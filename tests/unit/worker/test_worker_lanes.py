@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import socket
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from paramserver.net import lanes
-from paramserver.wire.frames import BlockFrame, BlockStatus, encode_block
-from paramserver.worker.transport import lane_push_client as choice
+from paramserver.wire.frames import BlockStatus, Hello
+from paramserver.wire.runs import Reply, encode_reply
+from paramserver.worker.push.push_stream import PushStream
+from paramserver.worker.transport import lane_ports as choice
 from tests.unit.skipping import Clock
 from tests.unit.worker.pull_lanes_helpers import ADDRESS, KEY, Call
 
@@ -60,13 +63,24 @@ def test_fallback_to_grpc_is_logged_once(caplog: pytest.LogCaptureFixture) -> No
     """A full server offers no lane on two streams. Both streams work, and the fallback is logged only once."""
 
     class Full(Call):
-        async def read(self) -> bytes:
-            return encode_block(BlockFrame(block=0, step=0, version=0, status=BlockStatus.STREAM_OPEN))
+        lane_port = choice.LanePort(ADDRESS, choice.UnreachableLanePorts(), None)
+        run_bytes = 1
+
+        def __init__(self) -> None:
+            super().__init__()
+            self.replies = [None, encode_reply(Reply(status=BlockStatus.STREAM_OPEN))]
+
+        async def write(self, data: bytes) -> None: ...
+
+        async def read(self) -> bytes | None:
+            return self.replies.pop()
 
     async def main() -> None:
-        unreachable = choice.UnreachableLanePorts()
         for _ in range(2):
-            assert await choice.LanePushStream(Full(), ADDRESS, unreachable).receive() is not None
+            conversation = Mock(frames_after=lambda *_: None)
+            hello = Hello(cluster=bytes(16), group=1, model=1, generation=1, placement_epoch=1)
+            await PushStream(Full(), conversation).run(hello)
+            conversation.received.assert_called_once()
 
     asyncio.run(main())
     assert caplog.text.count("go over gRPC") == 1

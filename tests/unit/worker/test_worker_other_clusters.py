@@ -19,7 +19,7 @@ from paramserver.wire.frames import BlockFrame
 from paramserver.worker.api.client.client import Client, connect
 from paramserver.worker.cluster import network
 from paramserver.worker.transport.network import Method, PushMethod
-from tests.unit.worker.fake import CLUSTER, FakeCluster, FakeNetwork, FakePushStream
+from tests.unit.worker.fake import CLUSTER, FakeCluster, FakeNetwork, FakePushCall
 from tests.unit.worker.helpers import applied_once, gradients, model_of, until
 
 OTHER = bytes(reversed(range(16)))
@@ -57,7 +57,7 @@ class SharedNetwork(FakeNetwork):
         self._judge(address)
         return await super().call(address, method, request, timeout_s)
 
-    def push(self, address: str, method: PushMethod) -> FakePushStream:
+    def push(self, address: str, method: PushMethod) -> FakePushCall:
         stream = super().push(address, method)
         try:
             self._judge(address)

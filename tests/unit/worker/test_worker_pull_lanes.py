@@ -12,8 +12,8 @@ import pytest
 from paramserver.common.errors import Reason, Refusal
 from paramserver.net import lanes
 from paramserver.wire.frames import BlockFrame, BlockStatus, block_header
-from paramserver.worker.transport.lane_pull_client import PullLane, PullLanes
-from paramserver.worker.transport.lane_push_client import AHEAD, UnreachableLanePorts
+from paramserver.worker.transport.lane_ports import UnreachableLanePorts
+from paramserver.worker.transport.lane_pull_client import AHEAD, PullLane, PullLanes
 from tests.unit.worker.pull_lanes_helpers import ADDRESS, KEY, Call
 
 HEADER = block_header(BlockFrame(block=0, step=0, version=1, status=BlockStatus.APPLIED))

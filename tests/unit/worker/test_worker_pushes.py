@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from paramserver import errors
-from paramserver.worker.push.stream import GroupPusher
+from paramserver.worker.push.pusher import GroupPusher
 from paramserver.worker.types.tensors import Pushed
 from tests.unit.worker.fake import LEARNING_RATE, FakeCluster
 from tests.unit.worker.helpers import BLOCKS, SHAPES, applied_once, client_of, gradients, initial, model_of, until
@@ -266,10 +266,11 @@ def test_pull_later_returns_a_future_and_validates_immediately() -> None:
             model.pull_later(version=-1)
 
 
-def test_closing_while_a_stream_opens_leaves_no_coroutine_unawaited() -> None:
+def test_closing_while_a_stream_opens_leaves_no_coroutine_unawaited(monkeypatch: pytest.MonkeyPatch) -> None:
     """A closing client cancels all its tasks, including those that have not started."""
-    pusher, coroutines = Mock(), [asyncio.Event().wait() for _ in range(4)]
-    for method in (pusher._read, pusher._write, pusher._routes.wait_until_moved, pusher._reopen.wait):
+    pusher, stream, coroutines = Mock(), Mock(), [asyncio.Event().wait() for _ in range(2)]
+    monkeypatch.setattr("paramserver.worker.push.pusher.PushStream", lambda *_: stream)
+    for method in (stream.run, pusher._routes.wait_until_moved):
         method.side_effect = lambda *_: next(unused)
     unused = iter(coroutines)
 

@@ -25,8 +25,9 @@ from paramserver.worker.cluster.catalogue import (
     RoundStatus,
     ShardLocation,
 )
-from paramserver.worker.push import rounds
+from paramserver.worker.push import rank_streams
 from paramserver.worker.push.rounds import MemberEngine, RoundOutcome
+from paramserver.worker.reader import Reader
 from paramserver.worker.transport.refusals import LeaseGone
 from paramserver.worker.types.tensors import Tensors
 
@@ -76,7 +77,7 @@ class Pusher:
 
     def start(self) -> None: ...
 
-    def submit(self, step: Any) -> None: ...
+    def submit(self, push: Any, here: bool) -> None: ...
 
     async def close(self) -> None: ...
 
@@ -91,13 +92,13 @@ class Member(MemberEngine):
 
 @pytest.fixture
 def group0(monkeypatch: pytest.MonkeyPatch) -> Group0:
-    monkeypatch.setattr(rounds, "GroupPusher", Pusher)
+    monkeypatch.setattr(rank_streams, "GroupPusher", Pusher)
     return Group0()
 
 
 def member_of(group0: Any) -> Member:
     unused: Any = None
-    return Member(network=unused, cluster=unused, routes=unused, watchers=unused, catalogue=group0, model=MODEL)
+    return Member(Reader(network=unused, cluster=unused, routes=unused, watchers=unused, catalogue=group0, model=MODEL))
 
 
 async def contribute(member: Member, within_s: float) -> RoundOutcome:
@@ -155,7 +156,7 @@ def test_member_that_loses_its_rank_while_pushing_takes_another(
         await member.join()
         group0.view = roster(0, 2, 1, 0)
 
-        def stall(*_: Any) -> None:
+        def stall(*_: Any, **__: Any) -> None:
             """Simulate a stall that outlasts the lease."""
             group0.epochs[0], group0.taken, member.newest = 2, {0}, 1
 

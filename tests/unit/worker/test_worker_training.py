@@ -115,12 +115,8 @@ def test_only_unacknowledged_blocks_are_resent() -> None:
         assert [block for _, block, _ in cluster.frames] == silent
 
 
-def _parts(model: object) -> list:
-    return list(model._engine._flight.parts.values())
-
-
 def _unacknowledged(model: object) -> list[int]:
-    return [block for part in _parts(model) for block in part.unacknowledged]
+    return list(model._engine.flight.unacknowledged)
 
 
 def test_resent_bytes_are_unaffected_by_changes_to_the_callers_arrays() -> None:

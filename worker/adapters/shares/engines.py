@@ -5,23 +5,20 @@ but sees only the blocks in this process's share. It also cannot claim the rank 
 group's first process holds that lease. `SharedRank` passes the lease to the engine, and checks whether a server has
 rejected it.
 
-All code in this module runs on the client's event loop.
+The code in this module runs on the client's event loop, except that any thread may report a reply to a control.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import Callable, Sequence
 from typing import Any
 
-from paramserver.errors import FailedPrecondition
 from paramserver.model.layout import Layout
 from paramserver.model.plan import StepPlan
 from paramserver.model.spec import Mode
 from paramserver.numerics.norms import NO_NORM
 from paramserver.numerics.types import GradientCodec
-from paramserver.wire.frames import BlockFrame, BlockStatus
 from paramserver.worker.adapters.shares.share import Share
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.pull.puller import PulledBlock
@@ -30,7 +27,6 @@ from paramserver.worker.push.control import ANY_VIEW, StepControl
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.error_feedback import ErrorFeedback
 from paramserver.worker.push.rounds import MemberEngine
-from paramserver.worker.push.stream import GroupPusher
 
 
 class BorrowedLease(RankLease):
@@ -70,23 +66,14 @@ class ShareEngine(Engine):
 
         The caller must call `update` on the returned lease immediately.
         """
-        self._share, self.step, self.reader.seen, self._resumed_step = share, step, step, resumed_step
+        self._share, self.step, self.reader.seen, self.streams.resumed_step = share, step, step, resumed_step
         if isinstance(self.codec, GradientCodec):
             self._feedback = ErrorFeedback(self.layout, self.codec, share.addressed(share.new()))
-        lease = BorrowedLease(self._catalogue, self.model, 0, changed=self._lease_changed, lost=self._fail)
-        self._lease = lease
-        for shard in self.model.shards if self.model.spec.mode is not Mode.ROUNDS else ():
-            pusher = GroupPusher(shard.group, network=self._network, routes=self._routes, owner=self)
-            self._pushers[shard.group] = pusher
-            pusher.start()
+        lease = BorrowedLease(self._catalogue, self.model, 0, changed=self._lease_changed, lost=self.fail)
+        self._hold(lease)
+        if self.model.spec.mode is not Mode.ROUNDS:
+            self.streams.open(lease)
         return lease
-
-    async def _describe_again(self) -> bool:
-        described = await self._catalogue.describe_again(self.model)
-        if not set(self.model.shards) <= set(described.shards) or described.generation != self.model.generation:
-            raise FailedPrecondition("the model's blocks have moved to other data groups", "open the model again")
-        before, self.reader.model = self.model, replace(described, shards=self.model.shards)
-        return described.placement_epoch != before.placement_epoch
 
 
 class AsyncShareEngine(ShareEngine, AsyncEngine):
@@ -121,18 +108,17 @@ class SharedControl(StepControl):
     `merge` treats a norm from another process as if a server had sent it.
     """
 
-    def __init__(self, layout: Layout, plan: StepPlan, blocks: int, wake: Callable[[], None]) -> None:
+    def __init__(self, layout: Layout, plan: StepPlan, blocks: int, wake: Callable[[], object]) -> None:
         """Create the control for one step.
 
         Args:
             blocks: The number of blocks in this process's share.
-            wake: Called when this process has the norms of its own blocks, and needs those of the other processes.
+            wake: Called on any thread when this process has the norms of its own blocks, and needs the other norms.
         """
         super().__init__(layout, plan)
         self._own_blocks, self._wake = blocks, wake
         self._own_view, self._own_summed = 0, set[int]()
-        self._unreported: list[tuple[int, int, float, tuple[float, ...]]] = []
-        self._applied_norm: float | None = None
+        self._unreported: list[tuple[int, int, float, Sequence[float]]] = []
 
     @property
     def needs_others(self) -> bool:
@@ -141,30 +127,28 @@ class SharedControl(StepControl):
             self._clips and not released and (self._own_view, len(self._own_summed)) == (self._view, self._own_blocks)
         )
 
-    def summed(self, frame: BlockFrame) -> None:
-        super().summed(frame)
-        self._unreported.append((frame.block, frame.view, frame.norm, frame.scalars))
-        if frame.view > self._own_view:
-            self._own_view, self._own_summed = frame.view, set()
-        if frame.view == self._own_view:
-            self._own_summed.add(frame.block)
-        if self.needs_others:
-            self._wake()
-
-    def applied(self, frame: BlockFrame) -> None:
-        super().applied(frame)
-        self._applied_norm = self.norm
+    def summed(self, block: int, view: int, norm: float, squares: Sequence[float] = ()) -> None:
+        with self._lock:
+            super().summed(block, view, norm, squares)
+            self._unreported.append((block, view, norm, squares))
+            if view > self._own_view:
+                self._own_view, self._own_summed = view, set()
+            if view == self._own_view:
+                self._own_summed.add(block)
+            if self.needs_others:
+                self._wake()
 
     def report(self) -> list[Any]:
-        sums, self._unreported = self._unreported, []
-        return [sums, self._applied_norm]
+        with self._lock:
+            sums, self._unreported = self._unreported, []
+        return [sums, self.norm if self._applied else None]
 
     def merge(self, report: list[Any]) -> None:
         sums, applied_norm = report
-        for block, view, norm, scalars in sums:
-            fields = {"block": block, "view": view, "norm": norm, "scalars": scalars}
-            super().summed(BlockFrame(step=0, version=0, status=BlockStatus.SUMMED, **fields))
+        for summed in sums:
+            super().summed(*summed)
         if applied_norm is not None:
-            self.norm = self.norm if applied_norm == NO_NORM else applied_norm
+            if applied_norm != NO_NORM:
+                self.norm = applied_norm
             self._applied = True
-            self._decide()
+        self.decide()

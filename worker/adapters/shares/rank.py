@@ -24,7 +24,6 @@ from paramserver.worker.adapters.shares.connections import Connections
 from paramserver.worker.adapters.shares.engines import SharedControl, ShareEngine, engine_for
 from paramserver.worker.api.model.model import Model, components
 from paramserver.worker.cluster.catalogue import Catalogue
-from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.concurrency.within import within
 from paramserver.worker.push.engine import Engine
 from paramserver.worker.push.rounds import MemberEngine
@@ -78,9 +77,8 @@ class SharedRank:
         async def lend() -> list[Any]:
             holder = self._holder
             # A rank may have only one stream per data group, so close the model's own streams first.
-            await all_of(pusher.close() for pusher in holder._pushers.values())
-            holder._pushers.clear()
-            return [self._terms(), holder.step, holder._resumed_step]
+            await holder.streams.close()
+            return [self._terms(), holder.step, holder.streams.resumed_step]
 
         async def borrow() -> None:
             client = self._connections.client

@@ -184,7 +184,7 @@ class SharedRounds(SharedRank):
         async def work(_: Budget) -> list[Any]:
             self._member.waits_for_live = self.waits_for_live
             done = await self._member.contribute(kind, gradient, weight, target, WAITS_SHARE * timeout, buffers)
-            self.engine._flight = None  # Drop the reference to the contribution, so that its memory can be freed.
+            self.engine.flight = None  # Drop the reference to the contribution, so that its memory can be freed.
             return [done.step, done.counted]
 
         self._begin(work, timeout, f"round {self.step} of {self._name!r}")

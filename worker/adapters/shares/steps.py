@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from paramserver.common.checksum import crc32c
@@ -142,8 +143,12 @@ class SharedSteps(SharedRank):
         encoded, max_grad_norm = self.group.decide(plan)
         values = self._checks.judged(self.gradient, step, max_grad_norm=max_grad_norm) if names and not skip else None
         kind = PushKind.GRADIENT if values is not None else PushKind.SKIP if names or skip else PushKind.EMPTY
+        calls = self._connections.client._calls
         self._control = control = SharedControl(
-            layout, StepPlan(max_grad_norm=max_grad_norm), len(share.blocks), self._news.set
+            layout,
+            StepPlan(max_grad_norm=max_grad_norm),
+            len(share.blocks),
+            partial(calls.thread.call_soon, self._news.set),
         )
         control.plan = encoded
         self._checksums = {block: self._checksum(block) for block in resting if block in share.blocks}
@@ -168,8 +173,7 @@ class SharedSteps(SharedRank):
             if self._unsent is not None:
                 unsent, self._unsent = self._unsent, None
                 engine.begin(*unsent)
-            with engine.awaited.watching():
-                await engine.wait(budget)
+            await engine.wait(budget, names_ranks=True)
             reported = {} if control is None else control.selection.reported
             kept = [block for block, checksum in self._checksums.items() if reported.get(block) == checksum]
             return [engine.step, engine.norm, engine.identical, kept]

@@ -9,7 +9,6 @@ arrived on the host.
 
 from __future__ import annotations
 
-import functools
 import threading
 from collections import deque
 from collections.abc import Collection, Mapping, Sequence
@@ -36,8 +35,6 @@ from paramserver.worker.types.tensors import Tensors
 
 class _Steps(Protocol):
     """The methods of `ModelSteps` that a `Handover` calls."""
-
-    def _catch_up(self) -> None: ...
 
     def _finish(self, opened: Handover, timeout: float | None) -> Future[Tensors]: ...
 
@@ -142,7 +139,7 @@ class Handover:
         """Send the blocks that this tensor completes, if the step is streamed."""
         whole = self._pieces.add(self._places[name])
         if whole and self.streamed:
-            self._handle.calls.thread.call_soon(functools.partial(self._engine.hand_over, whole))
+            self._engine.hand_over(whole)
 
     def _start_copy(self, name: str, array: Any) -> None:
         with self._preparer.outgoing(int(array.device.id), Codec.FP32).abandoned_on_failure() as outgoing:
@@ -219,7 +216,7 @@ class Handover:
             if timeout is not None:
                 check_timeout(timeout, f"step {self.step}")
             self._buffer_values = self._preparer.buffers(buffers)
-            self._steps._catch_up()
+            self._control.catch_up()
             self._close_missing()
             self._finished = True
             return self._steps._finish(self, timeout)
@@ -250,7 +247,7 @@ class Handover:
             if name not in self._missing and name not in self._preparer.frozen
         }
 
-    # --- on the client's event loop
+    # --- for `ModelSteps`
 
     def _begin(self) -> None:
         self._control.leave_out(self._positions(self._preparer.frozen))
@@ -269,7 +266,7 @@ class Handover:
         given, values = self._buffer_values
         absent = (self._positions(self._preparer.frozen) | self._positions(self._missing)) - given
         self._control.submit(absent, values, rows)
-        self._engine.hand_over(self._pieces.open)
+        self._engine.hand_over(range(self._engine.layout.blocks))
 
     def _check(self, name: str) -> None:
         if self._finished:

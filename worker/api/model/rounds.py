@@ -151,10 +151,10 @@ class ModelRounds:
                 done = await member.contribute(PushKind.SKIP, None, weight, weights, patience_s)
             return Contributed(weights, done.step, False, done.members, excluded=True)
 
+        self._steps.announce_push()
         probed = self._steps.probed(work())
         future = self._handle.calls.start(probed, timeout, f"round {current} of {self._handle.name!r}", member.why)
         self._steps.pending = future
-        self._steps.report("push")
         return future
 
     def _member_engine(self) -> MemberEngine:

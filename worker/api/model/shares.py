@@ -67,8 +67,7 @@ class Shares:
 
         async def work() -> None:
             engine.check()
-            with engine.awaited.watching():
-                await engine.wait(budget)
+            await engine.wait(budget, names_ranks=True)
 
         calls.result(calls.start_step(work(), budget, self._what, engine.why))
         self.in_flight = False

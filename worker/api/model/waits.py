@@ -23,7 +23,7 @@ class Waits:
         return rank in self._handle.engine.values._missing
 
     def fail_step(self, error: ParameterServerError) -> None:
-        self._handle.calls.thread.call_soon(lambda: self._handle.engine._fail(error))
+        self._handle.calls.thread.call_soon(lambda: self._handle.engine.fail(error))
 
     def absent_ranks(self) -> Collection[int]:
         return self._call(self._handle.reader.absent_ranks())

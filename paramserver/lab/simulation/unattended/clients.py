@@ -14,13 +14,13 @@ from paramserver.admin.requests import Admin
 from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import GroupId
 from paramserver.consensus.simulation.schedule import Scheduler, stream
-from paramserver.lab.simulation.calls import Call, Caller, SimulatedNetwork, SimulatedPushStream
+from paramserver.lab.simulation.calls import Call, Caller, SimulatedNetwork, SimulatedPushCall
 from paramserver.lab.simulation.loop import threadless_loop
 from paramserver.lab.simulation.unattended.pool import Pool
 from paramserver.lab.simulation.unattended.programs import VirtualTime, current_program
 from paramserver.net.one_cluster import Search
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.frames import PushFrame
+from paramserver.wire.frames import decode_hello
 from paramserver.wire.methods import Method
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.cluster.session import Session
@@ -78,17 +78,17 @@ class _Thread(LoopThread):
         self.loop.close()
 
 
-class _PushStream(SimulatedPushStream):
+class _PushCall(SimulatedPushCall):
     def __init__(self, call: Call, network: _Network) -> None:
         super().__init__(call)
         self._network = network
         self._group: GroupId | None = None
 
-    async def send(self, frame: PushFrame) -> None:
-        if frame.hello is not None:
-            self._group = frame.hello.group
+    async def write(self, data: bytes) -> None:
+        if self._group is None:
+            self._group = decode_hello(data).group
         if self._group != self._network.muted_group:
-            await super().send(frame)
+            await super().write(data)
 
 
 class _Network(SimulatedNetwork):
@@ -98,8 +98,8 @@ class _Network(SimulatedNetwork):
         super().__init__(caller)
         self.hosts = world.resolve
 
-    def push(self, address: str, method: PushMethod) -> SimulatedPushStream:
-        return _PushStream(Call(self._caller, self._caller.find(address), method, None, self.metadata()), self)
+    def push(self, address: str, method: PushMethod) -> SimulatedPushCall:
+        return _PushCall(Call(self._caller, self._caller.find(address), method, None, self.metadata()), self)
 
 
 class SimulatedClient(Client):

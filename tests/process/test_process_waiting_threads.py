@@ -1,4 +1,4 @@
-"""Small asynchronous pushes that bypass the client's event loop behave like all others (`worker/push/direct.py`)."""
+"""A step behaves the same whether the waiting thread or a lane's thread drives it (`worker/transport/push_lane.py`)."""
 
 from __future__ import annotations
 
@@ -17,16 +17,13 @@ import paramserver.aio
 from paramserver import errors
 from paramserver.lab.chaos import asynchronous
 from paramserver.lab.cluster import Cluster, ServerOptions
-from paramserver.net.lanes import Lane
-from paramserver.worker.push.asynchronous import AsyncEngine
-from paramserver.worker.push.direct import DirectTask
-from paramserver.worker.transport.lane_push_client import LanePushStream
+from paramserver.worker.push.shard_push import ShardPush
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 
 ONES = {"w": np.full(4, -1, np.float32)}
 ROWS = {"t": (np.arange(3), np.full((3, 1), -1, np.float32))}
-NAMES = (f"direct {number}" for number in itertools.count())
+NAMES = (f"driven {number}" for number in itertools.count())
 
 
 @pytest.fixture(scope="module")
@@ -52,16 +49,14 @@ def settings(**more):
 
 
 def started(client, name=None, **more):
-    """Return a model after its first push, which always uses the event loop."""
+    """Return a model after its first push, so that its stream is open."""
     model = client.model(name or next(NAMES), **settings(**more))
     model.push(ONES, rows=ROWS, position=1).result()
     return model
 
 
 def push(model, **options):
-    future = model.push_pull(ONES, rows=ROWS, position=model.position + 1, **options)
-    assert isinstance(future._job, DirectTask)
-    return future
+    return model.push_pull(ONES, rows=ROWS, position=model.position + 1, **options)
 
 
 def counts(model):
@@ -80,7 +75,7 @@ def test_push_completes_without_a_call_that_waits_and_calls_back_on_the_callback
 
 @pytest.mark.parametrize("values", [0, 4, 40_000, 200_000])
 def test_any_mix_of_waiting_polling_and_callbacks_gets_every_response(client, values):
-    """The thread that receives changes with the last call. Large weights need several reads, or another thread."""
+    """The thread that receives depends on the call. Large weights need several reads."""
     source, dense = random.Random(values), {"w": np.full(values, -1, np.float32)} if values else {}
     model = client.model(
         next(NAMES), **settings(initial={"w": np.zeros(values, np.float32)}) if values else table_only()
@@ -107,28 +102,6 @@ def test_push_that_no_call_asks_about_completes(cluster, client):
     cluster.wait_for(lambda: model.step == 5, "the step", 100)
 
 
-@pytest.mark.parametrize("place", [(Lane, "receive_small"), (AsyncEngine, "_note"), (DirectTask, "settle")])
-def test_ctrl_c_while_the_script_receives_loses_nothing(client, monkeypatch, place):
-    model, (owner, name), interrupted = started(client), place, False
-    original = getattr(owner, name)
-
-    def interrupting(*arguments, **options):
-        if threading.current_thread() is threading.main_thread():
-            raise KeyboardInterrupt
-        return original(*arguments, **options)
-
-    with monkeypatch.context() as patch:
-        patch.setattr(owner, name, interrupting)
-        while not interrupted:  # The lane's thread receives until the script has been the first to wait.
-            future = push(model)
-            try:
-                future.result()
-            except KeyboardInterrupt:
-                interrupted = True
-    value = future.result()["w"][0]
-    assert counts(model) == {value}
-
-
 def test_reads_during_a_push_include_it(client):
     model = started(client)
     for step in range(2, 30):
@@ -153,21 +126,28 @@ def test_closing_ends_a_push_that_waits(client):
         future.result()
 
 
-@pytest.mark.parametrize("frames_sent", [0, 1, 2])
-def test_push_that_ctrl_c_interrupts_counts_once(client, monkeypatch, frames_sent):
-    model, send_now = started(client), LanePushStream.send_now
+def test_a_small_step_needs_no_other_thread(client, monkeypatch):
+    """Unless the reply arrives before the script waits, the script's thread sends and receives, and the loop sleeps."""
+    model, threads = started(client), []
+    for name in ("run_from", "handle"):
+        method = getattr(ShardPush, name)
+        recorded = lambda *given, method=method: threads.append(threading.current_thread()) or method(*given)  # noqa: E731
+        monkeypatch.setattr(ShardPush, name, recorded)
+    while set(threads) != {threading.current_thread()}:
+        threads.clear()
+        push(model).result()
 
-    def interrupted(self, frames):
-        if frames_sent:
-            send_now(self, frames[:frames_sent])
-        raise KeyboardInterrupt
 
-    with monkeypatch.context() as patch:
-        patch.setattr(LanePushStream, "send_now", interrupted)
-        with pytest.raises(KeyboardInterrupt):
-            push(model)
-    model.wait()
-    assert counts(model) == {2}
+@pytest.mark.parametrize("values", [4, 3_000_000])
+def test_a_clipped_step_advances_while_the_script_computes(cluster, client, values):
+    """The leaders wait for the release of several blocks, which the lanes' threads send without any further call."""
+    initial = {"w": np.zeros(1024 + values, np.float32)}
+    options = {"param_groups": [{"params": ["w"]}], "max_grad_norm": 1.0, "block_bytes": 4096 if values == 4 else None}
+    model = client.model(next(NAMES), optimizer=paramserver.sgd(1.0), initial=initial, ranks=1, rank=0, **options)
+    for step in range(1, 4):
+        future = model.push_pull({"w": np.ones(1024 + values, np.float32)})
+        cluster.wait_for(lambda step=step: model.step == step, "the step", 100)
+        assert np.linalg.norm(future.result()["w"].astype(np.float64)) == pytest.approx(step, rel=1e-4)
 
 
 def test_asyncio_client(cluster):
@@ -175,9 +155,9 @@ def test_asyncio_client(cluster):
         async with await paramserver.aio.connect(cluster.endpoints, timeout=100) as client:
             model = await client.model(next(NAMES), **settings())
             seen = [(await model.push_pull(ONES, rows=ROWS, position=step))["w"][0] for step in range(5)]
-            return seen, model.position, type(model._steps.pending._job)
+            return seen, model.position
 
-    assert asyncio.run(train()) == ([1, 2, 3, 4, 5], 4, DirectTask)
+    assert asyncio.run(train()) == ([1, 2, 3, 4, 5], 4)
 
 
 def test_every_push_counts_once_while_leaders_are_killed_and_ranks_join():
