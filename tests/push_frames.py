@@ -3,9 +3,65 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass, fields
 
-from paramserver.wire.frames import BlockFrame, PushFrame
-from paramserver.wire.runs import Contribution, Reply, Run
+from paramserver.numerics.norms import NO_NORM
+from paramserver.numerics.types import Codec, GradientCodec
+from paramserver.wire.frames import BlockFrame, Hello, PushKind, encode_hello
+from paramserver.wire.runs import BlockReply, Contribution, Reply, Run, decode_run, encode_run
+
+
+@dataclass(kw_only=True)
+class PushFrame:
+    """A run of one block, or a frame with only a `hello`. `Run` and `Contribution` describe the fields."""
+
+    hello: Hello | None = None
+    block: int = 0
+    step: int = 0
+    kind: PushKind = PushKind.GRADIENT
+    codec: Codec | GradientCodec = Codec.FP32
+    crc: int = 0
+    payload: memoryview | bytes = b""
+    absent: int = 0
+    want_weights: bool = False
+    plan: bytes = b""
+    hold: bool = False
+    partial: bool = False
+    norm: float = NO_NORM
+    view: int = 0
+    base_version: int | None = None
+    position: bytes = b""
+    more: bool = False
+    part: int = 0
+    scalars: tuple[float, ...] = ()
+    bundled: bool = False
+
+
+@dataclass(kw_only=True)
+class ReplyFrame(BlockFrame):
+    """One block of a reply. `Reply` and `BlockReply` describe the fields."""
+
+    norm: float
+    absent: int
+    digest: bytes
+    identical: bool
+    warnings: tuple[str, ...]
+    divisor: int
+    learning_rate: float | None
+
+
+def encode_push(frame: PushFrame) -> bytes:
+    return encode_run(as_run(frame)) if frame.hello is None else encode_hello(frame.hello)
+
+
+def decode_push(data: bytes) -> PushFrame:
+    """Decode a frame that is not the first of its stream."""
+    run = decode_run(data)
+    return PushFrame(**_fields(run, Run, "blocks"), **_fields(run.blocks[0], Contribution))
+
+
+def _fields(value: object, kind: type, *omitted: str) -> dict:
+    return {one.name: getattr(value, one.name) for one in fields(kind) if one.name not in omitted}
 
 
 def as_run(*frames: PushFrame) -> Run:
@@ -30,13 +86,8 @@ def as_run(*frames: PushFrame) -> Run:
     )
 
 
-def as_frames(reply: Reply, numbers: Sequence[int] = ()) -> list[BlockFrame]:
+def as_frames(reply: Reply, numbers: Sequence[int] = ()) -> list[ReplyFrame]:
     """Return one frame per block. `numbers` has the blocks of the shard, unless the reply has only one."""
     own = [reply.block] if len(reply.blocks) == 1 else numbers[numbers.index(reply.block) :]
-    shared = ("step", "version", "status", "view", "term", "clocks", "identical", "warnings", "divisor", "scalars")
-    fields = {name: getattr(reply, name) for name in (*shared, "learning_rate", "holds", "returns_sums", "bundles")}
-    of_block = ("codec", "crc", "payload", "norm", "absent", "digest")
-    return [
-        BlockFrame(block=own[at], **fields, **{name: getattr(block, name) for name in of_block})
-        for at, block in enumerate(reply.blocks)
-    ]
+    shared = _fields(reply, Reply, "block", "blocks", "runs", "bundles", "holds", "returns_sums", "header", "message")
+    return [ReplyFrame(block=own[at], **shared, **_fields(block, BlockReply)) for at, block in enumerate(reply.blocks)]

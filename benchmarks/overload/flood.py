@@ -25,9 +25,9 @@ import paramserver
 from paramserver.common.errors import Refusal
 from paramserver.errors import DeadlineExceeded, ParameterServerError
 from paramserver.lab.chaos.flood import NICE, yield_to_servers
-from paramserver.wire.frames import BlockFrame, PushFrame
+from paramserver.wire.frames import BlockFrame, decode_hello
 from paramserver.worker.transport.channels import GrpcNetwork
-from paramserver.worker.transport.network import PushMethod, PushStream
+from paramserver.worker.transport.network import PushCall, PushMethod
 
 REPORT_S = 0.5
 SETUP_TIMEOUT_S = 60.0
@@ -70,7 +70,7 @@ class Network(GrpcNetwork):
         self._seen = seen
         self._client = client
 
-    def push(self, address: str, method: PushMethod) -> PushStream:
+    def push(self, address: str, method: PushMethod) -> PushCall:
         return _Stream(super().push(address, method), self._seen, self._client, address)
 
     async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
@@ -85,19 +85,24 @@ class Network(GrpcNetwork):
 
 
 class _Stream:
-    def __init__(self, stream: PushStream, seen: Seen, client: int, address: str) -> None:
+    def __init__(self, stream: PushCall, seen: Seen, client: int, address: str) -> None:
         self._stream, self._seen, self._client, self._address = stream, seen, client, address
-        self._operation = "push"
+        self._operation = ""
+        self.lane_port = stream.lane_port
 
-    async def send(self, frame: PushFrame) -> None:
-        if frame.hello is not None:
-            self._operation = f"push {frame.hello.group}"
+    @property
+    def run_bytes(self) -> int:
+        return self._stream.run_bytes
+
+    async def write(self, data: bytes) -> None:
+        if not self._operation:
+            self._operation = f"push {decode_hello(data).group}"
             self._seen.attempt(self._client, self._address, self._operation)
-        await self._stream.send(frame)
+        await self._stream.write(data)
 
-    async def receive(self) -> BlockFrame | None:
+    async def read(self) -> bytes | None:
         try:
-            return await self._stream.receive()
+            return await self._stream.read()
         except Refusal as refusal:
             self._seen.refused(self._client, self._address, self._operation, refusal)
             raise

@@ -19,6 +19,8 @@ from paramserver.consensus.transport.options import TransportOptions
 from paramserver.consensus.transport.sockets.reader import AHEAD
 from paramserver.server.catalogue.models.footprint import PROCESS_BYTES, gigabytes
 from paramserver.server.config import FOLLOWER_BEHIND_BYTES, NodeConfig
+from paramserver.server.lanes.receiver import WAITING_BYTES
+from paramserver.wire.runs import RUN_BYTES_MAX
 
 MIB = 1 << 20
 BASE_BYTES = PROCESS_BYTES
@@ -107,13 +109,14 @@ def bound(
     runtime, window = config.runtime_options(), config.stream_window_bytes
     transport = TransportOptions(stream_window_bytes=window)
     chunk = runtime.chunk_bytes_max
+    run_bytes = max(block_bytes, min(RUN_BYTES_MAX, WAITING_BYTES // max(1, ranks)))
     return {
         "base": BASE_BYTES,
         "models": sum(states) * (100 + SLACK_PERCENT) // 100,
         "log": groups * log_bytes(config, peers=peers) + sum(states) // 8,
         "uncommitted": groups * (config.uncommitted_bytes_max + FOLLOWER_BEHIND_BYTES + runtime.applying_bytes_max),
-        "sums": config.window_bytes + shards * ranks * block_bytes + staged,
-        "streams": streams * (window + 4 * block_bytes),
+        "sums": config.window_bytes + shards * ranks * run_bytes + staged,
+        "streams": streams * (window + 4 * run_bytes),
         "replies": config.replies_bytes_max,
         "pulls": 3 * config.pulls_bytes_max,
         "calls": calls * CALL_BYTES + connections * CONNECTION_BYTES,

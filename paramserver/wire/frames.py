@@ -1,7 +1,8 @@
-"""Encodes and decodes the frames that carry gradients and weights.
+"""Defines the layout of the frames that carry gradients and weights, a stream's hello, and the frames of pulls.
 
-A worker sends a `PushFrame` for each block, which is a fixed-size slice of the model. A server responds to pushes and
-pulls with `BlockFrame`s. In the .proto file, both have a header in field 1 and a payload in field 15.
+A worker sends runs of blocks, and the leader replies to them (`runs.py`). A server responds to a pull with a
+`BlockFrame` for each block, which is a fixed-size slice of the model. In the .proto file, all frames have a header in
+field 1 and a payload in field 15.
 
 This module handles those two fields itself to avoid copies. Encoding copies the payload once, and decoding returns a
 view of the received message. Any other valid protobuf encoding falls back to the generated parser. A data connection
@@ -13,7 +14,6 @@ a block.
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass, field
 from enum import IntEnum
 from itertools import compress
@@ -26,8 +26,7 @@ from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.model.spec import BLOCK_TENSORS_MAX, STEP_MAX
 from paramserver.numerics import gradient_codecs
 from paramserver.numerics.codecs import Codec
-from paramserver.numerics.norms import NO_NORM, is_norm
-from paramserver.numerics.types import BLOCK_BYTES_MAX, RANKS_MAX, GradientCodec
+from paramserver.numerics.types import BLOCK_BYTES_MAX, RANKS_MAX
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.protos import enum_value
 from paramserver.wire.varint import varint
@@ -38,7 +37,7 @@ PAYLOAD_BYTES_MAX = BLOCK_BYTES_MAX
 HEADER_BYTES_MAX = 32_768
 """The maximum size of a header. It has room for the hyperparameters of the maximum number of parameter groups."""
 NEXT_WEIGHTS_PART = 255
-"""A special value of `PushFrame.part`, for loading a checkpoint that was taken in the middle of a step.
+"""A special value of `Run.part`, for loading a checkpoint that was taken in the middle of a step.
 
 Some blocks in such a checkpoint had already applied the step. For each of those blocks, this part holds the weights
 after the step. It is sent after the block's other parts.
@@ -47,25 +46,15 @@ SCALARS_MAX = 2 * BLOCK_TENSORS_MAX + RANKS_MAX
 """The most scalars that a block stores alongside its arrays. With parameter groups, it stores a norm and a count per
 tensor, and without them up to two scalars per tensor. In asynchronous training, it also stores a clock per rank.
 """
-BUNDLE_BLOCKS_MAX = 16
-BUNDLE_BYTES_MAX = 3 << 20
-BUNDLED_POSITION_BYTES_MAX = 16 << 10
-"""The limits of a bundle: the blocks of an asynchronous push that share one log entry with the push's position."""
 IDENTITY_BYTES = 16
 """The length of a cluster id."""
 
 _HEADER_TAG = 0x0A  # field 1, length-delimited
 _PAYLOAD_TAG = 0x7A  # field 15, length-delimited
-_STEP_TAG = b"\x10"  # field 2 of BlockHeader, a varint
 _EMPTY = memoryview(b"")
-_SINGLE = (
-    *("view", "term", "age_ms", "holds", "identical", "records", "returns_sums", "divisor", "digest", "edits"),
-    "bundles",
-)
-_REPEATED = ("clocks", "warnings", "scalars")
+_SINGLE = ("view", "term", "age_ms", "records", "edits")
+_REPEATED = ("clocks", "scalars")
 _single_fields, _repeated_fields = attrgetter(*_SINGLE), attrgetter(*_REPEATED)
-_OF_PUSH = ("want_weights", "part", "plan", "hold", "view", "more", "bundled", "position")
-_fields_of_push = attrgetter(*_OF_PUSH)
 
 
 class PushKind(IntEnum):
@@ -76,7 +65,7 @@ class PushKind(IntEnum):
     """Contributes zeros to the sum without sending them."""
     INITIAL = 4
     RELEASE = 5
-    """Allows the leader to apply this step. If the ranks set `PushFrame.hold`, the leader keeps the step's sums
+    """Allows the leader to apply this step. If the ranks set `Run.hold`, the leader keeps the step's sums
     unapplied until this frame arrives (S15 held-sums). The frame has no gradient.
     """
     REWIND = 6
@@ -138,51 +127,10 @@ class Hello:
     """
 
 
-# A frame is never modified. The two classes are not frozen only because that makes them five times slower to create.
-@dataclass(slots=True, kw_only=True)
-class PushFrame:
-    """One rank's contribution to a block in a step, or a frame with only a `hello`. `crc` covers `payload`."""
-
-    block: int = 0
-    step: int = 0
-    kind: PushKind = PushKind.GRADIENT
-    codec: Codec | GradientCodec = Codec.FP32
-    crc: int = 0
-    want_weights: bool = False
-    part: int = 0
-    """In an INITIAL frame from a checkpoint, 0 selects the weights and n selects the optimizer's n-th array."""
-    scalars: tuple[float, ...] = ()
-    """The block's optimizer scalars, sent with part 0 of an INITIAL frame from a checkpoint."""
-    payload: memoryview | bytes = b""
-    hello: Hello | None = None
-    plan: bytes = b""
-    """The optimizer's hyperparameters for this step, in encoded form."""
-    absent: int = 0
-    """Bit n is set if the rank has no value for the block's n-th tensor."""
-    partial: bool = False
-    """Whether this GRADIENT is sent with the kind PARTIAL, so that a server rejects it if it would ignore `absent`."""
-    hold: bool = False
-    norm: float = NO_NORM
-    """In a RELEASE frame, the norm of the entire mean gradient. The rank computed the norm from the sums that it
-    received. `view` identifies the assignment of ranks to workers under which those sums were computed. If `view` is 0,
-    the norm is valid in any view.
-    """
-    view: int = 0
-    base_version: int | None = None
-    """In asynchronous training, the version of the block that the gradient was computed from."""
-    more: bool = False
-    """Whether the table rows in the payload continue in the next frame. Only the last frame gets a response."""
-    earlier: tuple[PushFrame, ...] = ()
-    """The preceding frames with `more` set, which this frame completes. Only the leader fills this in."""
-    bundled: bool = False
-    """Whether the next frame's block belongs in the same log entry (Y7 one-entry-per-push)."""
-    position: bytes = b""
-    """In the last frame of a bundle, the value of the rank's record of its position."""
-
-
+# A frame is never modified. The class is not frozen only because that makes it five times slower to create.
 @dataclass(slots=True, kw_only=True)
 class BlockFrame:
-    """A server's response about one block and step. The block is now at `version`.
+    """A server's response to a pull or a lookup, about one block. The block is now at `version`.
 
     If the frame carries weights, they are exactly that version. A frame that is sent to several streams is encoded once
     and caches the bytes in `encoded`.
@@ -194,9 +142,7 @@ class BlockFrame:
     status: BlockStatus
     codec: Codec = Codec.FP32
     crc: int = 0
-    """The CRC32C of `payload`. An acknowledgement without weights carries the CRC32C of the block's fp32 weights
-    instead. Servers of older releases send 0 in that case.
-    """
+    """The CRC32C of `payload`."""
     view: int = 0
     term: int = 0
     age_ms: int = 0
@@ -204,115 +150,17 @@ class BlockFrame:
     acknowledged at least `age_ms` before the server read them.
     """
     scalars: tuple[float, ...] = ()
-    """In a pull of a pinned (checkpoint) version, the block's optimizer scalars. In a SUMMED frame for the rows of an
-    embedding table, these are instead partial sums that add up exactly to the squared norm of the mean gradient.
-    """
+    """In a pull of a pinned (checkpoint) version, the block's optimizer scalars."""
     payload: memoryview | bytes = b""
-    norm: float = NO_NORM
-    """The norm of the mean gradient of the step that produced `version`, or SKIPPED."""
-    holds: bool = False
-    """In STREAM_OPEN, whether the leader can hold sums until the ranks send RELEASE."""
     records: bool = False
     """In a pull of a pinned version, whether the group stores per-rank state from `track()` for the model."""
-    identical: bool = False
-    """In APPLIED, whether several ranks contributed and all their gradients had the same checksum."""
     clocks: tuple[int, ...] = ()
     """In asynchronous training, the number of pushes from each rank that `version` includes."""
-    warnings: tuple[str, ...] = ()
-    """Warnings about this group's tables, for the worker to log."""
-    bundles: bool = False
-    """In responses to a push stream, whether the leader accepts `PushFrame.bundled` and `PushFrame.position`."""
-    returns_sums: bool = False
-    """In STREAM_OPEN, whether the leader supports `Hello.want_sums`.
-
-    The fields below apply only to streams whose hello frame sets `want_sums`.
-    """
-    divisor: int = 0
-    """In SUMMED, the number by which the sum is divided to get the mean gradient."""
-    absent: int = 0
-    """In SUMMED, bit n is set if no rank had a value for the block's n-th tensor."""
-    digest: bytes = b""
-    """In APPLIED and DUPLICATE, the digest of the block's weights and optimizer state at `version`."""
-    learning_rate: float | None = None
-    """In APPLIED, the learning rate that `set_learning_rate` assigned to the step."""
     edits: int = 0
     """In a lookup, the number of writes and deletions that the rows may include. `step` is then the highest version
     whose updates they may include, which can exceed `version` in asynchronous training.
     """
     encoded: bytes = field(default=b"", init=False, repr=False, compare=False)
-
-
-def encode_push(frame: PushFrame) -> bytes:
-    return join_frame(push_header(frame), frame.payload)
-
-
-def push_header(frame: PushFrame) -> bytes:
-    """Serialize all fields of the frame except its payload."""
-    if frame.hello is not None:
-        return pb.PushHeader(hello=_hello_to_proto(frame.hello)).SerializeToString()
-    header = pb.PushHeader(
-        block=frame.block,
-        step=frame.step,
-        kind=pb.PARTIAL if frame.partial else int(frame.kind),  # type: ignore[arg-type]
-        codec=int(frame.codec),  # type: ignore[arg-type]
-        crc=frame.crc,
-        base_version=frame.base_version,
-    )
-    # Most frames leave most fields empty, and setting a field costs much more than testing it.
-    for name in compress(_OF_PUSH, _fields_of_push(frame)):
-        setattr(header, name, getattr(frame, name))
-    if frame.scalars:
-        header.scalars.extend(frame.scalars)
-    if frame.absent:
-        header.absent = mask_bytes(frame.absent)
-    if frame.norm != NO_NORM:
-        header.norm = frame.norm
-    return header.SerializeToString()
-
-
-def decode_push(data: bytes) -> PushFrame:
-    """Parse a push frame. If it is invalid or too large, raise a `Refusal` that names the field."""
-    return _push(*parse_frame(data, pb.PushHeader, pb.PushFrame))
-
-
-def join_push(header: bytes, payload: memoryview) -> PushFrame:
-    """Build a push frame from a header and a payload that were received separately. May raise `Refusal`."""
-    return _push(parse_header(pb.PushHeader, header), payload)
-
-
-def _push(header: Any, payload: memoryview) -> PushFrame:
-    if header.HasField("hello"):
-        if len(payload):
-            raise invalid("payload", "none in a first frame", f"{len(payload)} bytes")
-        return PushFrame(hello=_hello_from_proto(header.hello))
-    codec = gradient_codecs.known(header.codec or Codec.FP32)
-    gradient_codecs.check_bound(codec, len(payload))
-    if len(header.scalars) > SCALARS_MAX or not all(map(math.isfinite, header.scalars)):
-        raise invalid("scalars", f"at most {SCALARS_MAX} finite numbers", list(header.scalars[: SCALARS_MAX + 1]))
-    if len(header.plan) + len(header.absent) > HEADER_BYTES_MAX:
-        raise invalid("plan", f"at most {HEADER_BYTES_MAX} bytes", f"{len(header.plan) + len(header.absent)} bytes")
-    partial = header.kind == pb.PARTIAL
-    return PushFrame(
-        block=header.block,
-        step=bounded("step", header.step),
-        kind=PushKind.GRADIENT if partial else enum_value(PushKind, "kind", header.kind),
-        partial=partial,
-        codec=codec,
-        crc=header.crc,
-        want_weights=header.want_weights,
-        part=header.part,
-        scalars=tuple(header.scalars),
-        plan=header.plan,
-        absent=int.from_bytes(header.absent, "little"),
-        hold=header.hold,
-        norm=norm_in(header),
-        view=header.view,
-        base_version=header.base_version if header.HasField("base_version") else None,
-        more=header.more,
-        bundled=header.bundled,
-        position=header.position,
-        payload=payload,
-    )
 
 
 def encode_block(frame: BlockFrame) -> bytes:
@@ -333,23 +181,12 @@ def block_header(frame: BlockFrame) -> bytes:
         codec=int(frame.codec),  # type: ignore[arg-type]
         crc=frame.crc,
     )
-    if frame.norm != NO_NORM:
-        header.norm = frame.norm
-    if frame.learning_rate is not None:
-        header.learning_rate = frame.learning_rate
-    if frame.absent:
-        header.absent = mask_bytes(frame.absent)
     # Most frames leave most fields empty, and setting a field costs much more than testing it.
     for name in compress(_SINGLE, _single_fields(frame)):
         setattr(header, name, getattr(frame, name))
     for name in compress(_REPEATED, _repeated_fields(frame)):
         getattr(header, name).extend(getattr(frame, name))
     return header.SerializeToString()
-
-
-def with_step(header: bytes, step: int) -> bytes:
-    """Set the step in the result of `block_header`. In protobuf, the last value of a field counts."""
-    return header + _STEP_TAG + varint(step)
 
 
 def decode_block(data: bytes) -> BlockFrame:
@@ -375,19 +212,9 @@ def _block(header: Any, payload: memoryview) -> BlockFrame:
         view=bounded("view", header.view),
         term=header.term,
         age_ms=bounded("age_ms", header.age_ms),
-        norm=norm_in(header),
-        holds=header.holds,
-        identical=header.identical,
         clocks=tuple(header.clocks),
         records=header.records,
-        warnings=tuple(header.warnings),
-        bundles=header.bundles,
-        returns_sums=header.returns_sums,
-        divisor=header.divisor,
-        absent=int.from_bytes(header.absent, "little"),
-        digest=header.digest,
         edits=header.edits,
-        learning_rate=header.learning_rate if header.HasField("learning_rate") else None,
         scalars=tuple(header.scalars),
         payload=payload,
     )
@@ -395,13 +222,6 @@ def _block(header: Any, payload: memoryview) -> BlockFrame:
 
 def mask_bytes(mask: int) -> bytes:
     return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
-
-
-def norm_in(header: Any) -> float:
-    norm: float = header.norm if header.HasField("norm") else NO_NORM
-    if not is_norm(norm):
-        raise invalid("norm", "a finite number >= 0, or -1", norm)
-    return norm
 
 
 # --- Protobuf encoding of the header and payload fields

@@ -70,3 +70,11 @@ def single_blocks(run: Run, numbers: Sequence[int], *, bundle: bool) -> list[Run
     frames[0].base_version = run.base_version
     frames[-1].bundled, frames[-1].position = False, run.position
     return frames
+
+
+def joined_bundle(bundle: Run, frame: Run) -> Run:
+    """Append a worker's next frame to the run that its bundle has formed so far. The frame must have the next block.
+
+    Such a worker expects a reply per block, each with `Reply.bundles`.
+    """
+    return replace(frame, block=bundle.block, blocks=(*bundle.blocks, *frame.blocks), base_version=bundle.base_version)

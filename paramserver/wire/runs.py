@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 
 from paramserver.common.errors import Reason, invalid
 from paramserver.numerics import gradient_codecs
-from paramserver.numerics.norms import NO_NORM
+from paramserver.numerics.norms import NO_NORM, is_norm
 from paramserver.numerics.types import Codec, GradientCodec
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import (
@@ -32,7 +32,6 @@ from paramserver.wire.frames import (
     bounded,
     join_frame,
     mask_bytes,
-    norm_in,
     parse_frame,
     parse_header,
 )
@@ -58,7 +57,7 @@ _SMALL_BYTES = 64 << 10
 
 # Most frames leave most fields empty, and setting a field costs much more than testing it.
 _OF_RUN = ("plan", "hold", "view", "more", "position", "part", "bundled")
-_OF_REPLY = ("identical", "divisor", "runs", "holds", "returns_sums")
+_OF_REPLY = ("identical", "divisor", "runs", "bundles", "holds", "returns_sums")
 _LISTS_OF_REPLY = ("clocks", "warnings", "scalars")
 _of_run, _of_reply, _lists_of_reply = attrgetter(*_OF_RUN), attrgetter(*_OF_REPLY), attrgetter(*_LISTS_OF_REPLY)
 _size_of = attrgetter("size")
@@ -108,7 +107,7 @@ class Run:
     scalars: tuple[float, ...] = ()
     """The block's optimizer scalars, which are sent with part 0 of initial values from a checkpoint."""
     bundled: bool = False
-    """Only `previous_release.single_blocks` sets this."""
+    """Only a frame to or from the previous release has this field (`previous_release.py`)."""
 
 
 REWIND = Run(blocks=(Contribution(PushKind.REWIND),))
@@ -235,7 +234,7 @@ def _run(header: Any, payload_bytes: int) -> tuple[Run, list[int]]:
         blocks=blocks,
         plan=header.plan,
         hold=header.hold,
-        norm=norm_in(header) if header.HasField("norm") else NO_NORM,
+        norm=_checked_norm(header.norm) if header.HasField("norm") else NO_NORM,
         view=header.view,
         base_version=header.base_version if header.HasField("base_version") else None,
         position=header.position,
@@ -245,6 +244,12 @@ def _run(header: Any, payload_bytes: int) -> tuple[Run, list[int]]:
         bundled=header.bundled,
     )
     return run, sizes
+
+
+def _checked_norm(norm: float) -> float:
+    if not is_norm(norm):
+        raise invalid("norm", "a finite number >= 0, or -1", norm)
+    return norm
 
 
 def _blocks_in(header: Any, payload_bytes: int) -> list[tuple[Any, int]]:
@@ -320,7 +325,7 @@ def _reply(header: Any, payload_bytes: int) -> tuple[Reply, list[int]]:
         codec = _WEIGHT_CODECS.get(described.codec) or enum_value(Codec, "codec", described.codec)
         if size > _SMALL_BYTES:
             gradient_codecs.check_bound(codec, size)
-        norm = norm_in(described) if described.HasField("norm") else NO_NORM
+        norm = _checked_norm(described.norm) if described.HasField("norm") else NO_NORM
         absent = int.from_bytes(described.absent, "little")
         blocks.append(BlockReply(codec, described.crc, b"", norm, absent, described.digest))
         sizes.append(size)

@@ -12,10 +12,12 @@ from hypothesis import strategies as st
 
 from paramserver.common.errors import Reason, Refusal
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.frames import PAYLOAD_BYTES_MAX, PushFrame, decode_block, decode_push, encode_push, join_frame
+from paramserver.wire.frames import PAYLOAD_BYTES_MAX, decode_block, decode_hello, join_frame
+from paramserver.wire.runs import decode_reply
+from tests.push_frames import PushFrame, decode_push, encode_push
 from tests.unit.seeded import SEEDED
 
-DECODERS = [decode_push, decode_block]
+DECODERS = [decode_push, decode_block, decode_hello, decode_reply]
 
 
 def rejection_of(decode: Callable[[bytes], Any], data: bytes) -> Refusal | None:
@@ -117,7 +119,7 @@ def test_payload_that_decodes_beyond_size_limit_is_rejected(codec: Any) -> None:
 )
 def test_out_of_range_header_field_is_rejected_by_name(header: Any, field: str) -> None:
     with pytest.raises(Refusal) as caught:
-        decode_push(join_frame(header.SerializeToString(), b""))
+        (decode_hello if header.HasField("hello") else decode_push)(join_frame(header.SerializeToString(), b""))
     assert (caught.value.field, caught.value.code) == (field, "INVALID_ARGUMENT")
     assert caught.value.expected
 
@@ -125,5 +127,5 @@ def test_out_of_range_header_field_is_rejected_by_name(header: Any, field: str) 
 def test_hello_frame_with_payload_is_rejected() -> None:
     header = pb.PushHeader(hello=pb.PushHello(protocol=1, cluster=bytes(16)))
     with pytest.raises(Refusal) as caught:
-        decode_push(join_frame(header.SerializeToString(), b"x"))
+        decode_hello(join_frame(header.SerializeToString(), b"x"))
     assert caught.value.field == "payload"

@@ -12,7 +12,8 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.runtime.interface import ReadIndex, Refused
 from paramserver.model.spec import NonFinite
 from paramserver.numerics.codecs import Codec, encode
-from paramserver.wire.frames import PushFrame, PushKind
+from paramserver.wire.frames import PushKind
+from tests.push_frames import PushFrame
 from tests.unit.server.shard.kit import PLACEMENT, Node, Rank, expected_weights, hello, same_bits, started
 
 

@@ -14,15 +14,15 @@ from paramserver.wire.frames import (
     BlockFrame,
     BlockStatus,
     Hello,
-    PushFrame,
     PushKind,
     decode_block,
-    decode_push,
+    decode_hello,
     encode_block,
-    encode_push,
+    encode_hello,
     join_frame,
     split_frame,
 )
+from tests.push_frames import PushFrame, decode_push, encode_push
 from tests.unit.seeded import SEEDED
 
 numbers = st.integers(0, 2**62 - 1)
@@ -82,8 +82,7 @@ def test_block_round_trip(frame: BlockFrame) -> None:
 
 
 def test_hello_round_trip() -> None:
-    frame = PushFrame(hello=HELLO)
-    assert decode_push(encode_push(frame)) == frame
+    assert decode_hello(encode_hello(HELLO)) == HELLO
 
 
 def test_the_payload_is_a_view_of_the_message() -> None:

@@ -48,11 +48,13 @@ class PushResponder:
         contribution from one view must never enter a sum of the next.
         """
         self._leader = leader
+        self._bundles = self.info.create.spec.mode.asynchronous
 
     def _notify(self, stream: RankStream, status: BlockStatus, block: int, step: int, **fields: Any) -> None:
         """Send a reply that concerns the stream, and no particular block."""
         view, term = self.info.view.number, self._leader.term
         reply = Reply(status=status, block=block, step=step, version=step, view=view, term=term, **fields)
+        reply.bundles = self._bundles
         self._leader.effects.post(stream.sink.reply, reply)
 
     def _report_sums(self, summed: Summed, due: Due, *, needs_norms: bool) -> None:
@@ -145,6 +147,7 @@ class PushResponder:
             clocks=states[0].clocks,
             identical=all(map(identical.__contains__, range(first, first + len(states)))),
             warnings=warnings,
+            bundles=self._bundles,
             learning_rate=info.steps.rate_at(form.step) if form.wants_digests else None,
         )
 

@@ -94,12 +94,15 @@ class RankStream(Stream):
     """
     pieces: tuple[Contribution, ...] = ()
     """The pieces of table rows that wait for their last piece."""
+    bundle: Run | None = None
+    """The frames that wait for the last frame of their bundle. Only a worker of the previous release sends those."""
+    sends_bundles = False
     _pieces_step = 0
     _pieces_bytes = 0
 
     def expect_rewind(self) -> None:
         """Drop frames until the rank's REWIND arrives, and then treat the stream as new."""
-        self.rewinding, self.position, self.doubted, self.pieces = True, None, None, ()
+        self.rewinding, self.position, self.doubted, self.pieces, self.bundle = True, None, None, (), None
 
     def check_piece(self, run: Run, *, is_rows: bool) -> None:
         """Raise `Refusal` unless the run continues `pieces`, within the size limit per step."""

@@ -58,8 +58,6 @@ class SumRules:
         indexes = range(first, first + len(run.blocks))
         if indexes.stop > info.size:
             raise invalid("further", f"at most {info.size - first} blocks from block {run.block}", len(indexes))
-        if run.bundled:
-            raise invalid("bundled", "a run of blocks", "a bundle")
         if run.more and (first < info.create.blocks or run.blocks[0].kind is not PushKind.GRADIENT):
             raise invalid("more", "a block in one frame", "a frame that is continued")
         if FLOAT.itemsize * (info.starts[indexes.stop] - info.starts[first]) > RUN_BYTES_MAX:

@@ -2,7 +2,7 @@
 
 A group's share of a model's tables is called a part. A part is represented as a block with no elements. Like any block,
 it has a version, a digest and a place in the order of a step. Membership changes, checkpoints, reads and failover
-therefore treat both kinds alike. The kinds differ only in how gradients are summed (`leader/sum_kinds.py`) and in
+therefore treat both kinds alike. The kinds differ only in how gradients are summed (`leader/run_sum.py`) and in
 what an update changes (`Shard`).
 """
 

@@ -19,8 +19,8 @@ from paramserver.server.lanes.pool import LaneThreadPool
 from paramserver.server.lanes.pushes import PushLane
 from paramserver.server.observe.load import StreamLoad
 from paramserver.server.shard.leader.streams import Admitted
-from paramserver.wire.frames import PushFrame, PushKind, join_frame, push_header
-from paramserver.wire.runs import Run
+from paramserver.wire.frames import PushKind, join_frame
+from paramserver.wire.runs import Contribution, Run, run_header
 from tests.unit.server.lanes.lanes_helpers import connected
 
 
@@ -60,7 +60,7 @@ async def ended_early() -> list[str]:
     before = set(threading.enumerate())
     lane = pushing(server, stream, outbox)
     for block in range(20):
-        client.send(push_header(PushFrame(step=0, block=block, kind=PushKind.SKIP)), b"")
+        client.send(run_header(Run(block=block, blocks=[Contribution(PushKind.SKIP)])), b"")
     serving = asyncio.create_task(lane.serve(StreamLoad()))
     await stream.arrived.wait()
     outbox.end(Refusal(Reason.NOT_LEADER, "another leads"))

@@ -22,8 +22,9 @@ from paramserver.server.peers.groups import Groups
 from paramserver.server.rpc import data as data_module
 from paramserver.server.rpc.data import PULL_BLOCK_BYTES, PULL_REQUEST_BYTES, DataService
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushFrame, encode_push
+from paramserver.wire.frames import BlockFrame, BlockStatus, Hello
 from paramserver.wire.runs import BlockReply, Reply, Run
+from tests.push_frames import PushFrame, encode_push
 from tests.unit import skipping
 
 CLUSTER = b"c" * 16

@@ -18,16 +18,9 @@ from paramserver.server.peers.groups import Groups
 from paramserver.server.reads.freshness import Freshness
 from paramserver.server.reads.pull import PullService
 from paramserver.server.rpc.data import DataService
-from paramserver.wire.frames import (
-    BlockFrame,
-    BlockStatus,
-    Hello,
-    PushFrame,
-    PushKind,
-    decode_block,
-    encode_push,
-)
+from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushKind, decode_block
 from paramserver.wire.runs import Reply, Run
+from tests.push_frames import PushFrame, encode_push
 
 CLUSTER = b"c" * 16
 

@@ -33,10 +33,10 @@ from paramserver.server.shard.machine.commands import (
 from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushFrame, PushKind
+from paramserver.wire.frames import BlockFrame, BlockStatus, Hello, PushKind
 from paramserver.wire.protos import RankView
 from paramserver.wire.runs import Reply, Run
-from tests.push_frames import as_frames, as_run
+from tests.push_frames import PushFrame, as_frames, as_run
 
 GROUP, MODEL, EPOCH = 1, 7, 3
 CLUSTER = bytes(16)

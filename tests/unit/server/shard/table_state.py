@@ -19,8 +19,8 @@ from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.server.reads.copying import ReadyPart, copy_rows
 from paramserver.server.shard.machine.commands import LoadRows, ReviseTables
-from paramserver.wire.frames import PushFrame
 from paramserver.wire.table_frames import cut, pack
+from tests.push_frames import PushFrame
 from tests.unit.server.shard.kit import EPOCH, MODEL, Log, Node, Rank, as_entry, model_spec, opening_commands
 
 COMPAT = Path(__file__).resolve().parents[3] / "compat"

@@ -24,7 +24,8 @@ from paramserver.server.shard.machine.errors import MalformedCommand
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.results import Rejected, RejectReason, Updated
 from paramserver.server.shard.reads.blocks import BlockRead, Value
-from paramserver.wire.frames import PushFrame, PushKind
+from paramserver.wire.frames import PushKind
+from tests.push_frames import PushFrame
 from tests.unit.server.shard.kit import (
     ELEMENTS,
     MODEL,

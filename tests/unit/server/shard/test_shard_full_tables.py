@@ -18,8 +18,8 @@ from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.results import RejectedRows, Updated, each
 from paramserver.server.shard.machine.tables.store.room import missing_rows
 from paramserver.server.shard.machine.tables.store.row_store import RowStore
-from paramserver.wire.frames import PushFrame
 from paramserver.wire.table_frames import pack
+from tests.push_frames import PushFrame
 from tests.unit.server.shard import kit
 from tests.unit.server.shard.table_state import COMPAT
 

@@ -20,10 +20,10 @@ from paramserver.numerics.optimizers import adam
 from paramserver.numerics.types import Flat
 from paramserver.server.shard.machine.commands import SetView
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.wire.frames import BlockFrame, BlockStatus, PushFrame
+from paramserver.wire.frames import BlockFrame, BlockStatus
 from paramserver.wire.protos import RankView
 from paramserver.wire.runs import Reply
-from tests.push_frames import as_frames, as_run
+from tests.push_frames import PushFrame, as_frames, as_run
 from tests.unit.server.shard.kit import (
     MODEL,
     Log,

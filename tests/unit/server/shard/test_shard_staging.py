@@ -17,8 +17,9 @@ from paramserver.server.shard.machine import commands
 from paramserver.server.shard.machine.commands import ApplyStaged, HoldShard, SetRate, SetView
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.results import Duplicate, RejectReason
-from paramserver.wire.frames import BlockStatus, PushFrame, PushKind
+from paramserver.wire.frames import BlockStatus, PushKind
 from paramserver.worker.push.local_update import BlockState, LocalCopy
+from tests.push_frames import PushFrame
 from tests.unit.server.shard import kit
 from tests.unit.server.shard.kit import MODEL, Log, Node, Rank
 
@@ -224,14 +225,14 @@ def test_a_worker_keeps_its_update_only_if_the_digest_matches(stale):
     for block, seen, own in zip(BLOCKS, shard.block_versions, shard.private, strict=True):
         copy.blocks[block] = BlockState(0, seen.weights, tuple(map(np.copy, own.slots)), own.scalars)
     ranks = pushed(node, want_sums=True, want_weights=False)
-    sums = list((pushed(started(), scale=3, want_sums=True) if stale else ranks)[0].replies.frames)
+    sums = list((pushed(started(), scale=3, want_sums=True) if stale else ranks)[0].replies.replies)
     release(ranks)
     node.settle()
     step = copy.begin(0, PLAN, target, SPEC.log_codec)
-    for frame in sums:
-        step.summed(frame)
-    acknowledged = [frame for frame in ranks[0].replies.frames if frame.status is BlockStatus.APPLIED]
-    assert [(step.applied(frame), len(frame.payload)) for frame in acknowledged] == [(not stale, 0)] * 2
+    for reply in sums:
+        step.summed(reply.block, reply.blocks[0], reply.divisor)
+    applied = [(one.block, one.blocks[0], one) for one in ranks[0].replies.replies if one.status is BlockStatus.APPLIED]
+    assert [(step.applied(*one), len(one[1].payload)) for one in applied] == [(not stale, 0)] * 2
     assert list(copy.blocks) == ([] if stale else list(BLOCKS))
     assert kit.same_bits(target[1024:2048], np.zeros(1024, np.float32) if stale else node.weights(1))
 

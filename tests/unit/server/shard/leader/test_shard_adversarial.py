@@ -15,7 +15,8 @@ from paramserver.numerics.codecs import Codec, encode
 from paramserver.server.shard.leader.streams import StreamState
 from paramserver.server.shard.leader.window import SumWindow
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.wire.frames import PushFrame, PushKind
+from paramserver.wire.frames import PushKind
+from tests.push_frames import PushFrame
 from tests.unit.server.shard.kit import Log, Node, Rank, model_spec, opening_commands
 
 BLOCK = 4096

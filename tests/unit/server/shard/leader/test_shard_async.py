@@ -20,9 +20,9 @@ from paramserver.server.shard.machine.commands import PinShard, SetView
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.results import Duplicate, RejectReason, Updated
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.wire.frames import PushFrame
 from paramserver.wire.table_frames import pack
 from paramserver.worker.checkpoint import files
+from tests.push_frames import PushFrame
 from tests.unit.server.shard import kit
 
 COMPAT = Path(__file__).resolve().parents[4] / "compat"

@@ -23,9 +23,10 @@ from paramserver.server.shard.machine.hashing import HASHED_EVERY, Coverage
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.rank_values import PutState
 from paramserver.server.shard.machine.results import RejectReason, Updated, each
-from paramserver.wire.frames import PushFrame, PushKind
+from paramserver.wire.frames import PushKind
 from paramserver.wire.records import POSITION_KEY
 from paramserver.wire.table_frames import pack
+from tests.push_frames import PushFrame
 from tests.unit.server.shard import kit
 
 STORED = Path(__file__).resolve().parents[4] / "compat" / "shard-batch.command"
@@ -261,6 +262,19 @@ def test_no_part_of_a_rejected_run_is_logged(fault):
     shard = node.machine.shards[kit.MODEL]
     assert rank.replies.refusal is not None
     assert (shard.highest_version, shard.values.records, node.leader.sum_window.bytes) == (0, (), 0)
+
+
+@pytest.mark.parametrize(("blocks", "entries"), [((0, 1, 2), [2]), ((0, 2), [1, 2])])
+def test_a_bundle_of_the_previous_release_is_a_run_with_a_reply_per_block(blocks, entries):
+    node, spec = kit.started(ranks=RANKS, blocks=3, mode=Mode.ASP)
+    rank = kit.Rank(node, spec)
+    rank.push(0, *blocks[:-1], bundled=True)
+    assert pending_pushes(node) == []
+    rank.push(0, blocks[-1], position=b"here")
+    assert pending_pushes(node) == entries
+    node.settle()
+    assert [(one.block, len(one.blocks), one.bundles) for one in rank.replies.replies] == [(b, 1, True) for b in blocks]
+    assert node.machine.shards[kit.MODEL].values.newest(POSITION_KEY, 0, 0).value == b"here"
 
 
 def test_a_resent_run_may_have_applied_pending_and_new_blocks():

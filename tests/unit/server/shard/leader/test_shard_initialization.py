@@ -13,8 +13,8 @@ from paramserver.model.spec import ModelSpec
 from paramserver.server.shard.leader.window import SumWindow
 from paramserver.server.shard.machine.commands import OpenShard
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.wire.frames import PushFrame, PushKind
-from tests.push_frames import as_run
+from paramserver.wire.frames import PushKind
+from tests.push_frames import PushFrame, as_run
 from tests.unit.server.shard.kit import (
     ELEMENTS,
     EPOCH,

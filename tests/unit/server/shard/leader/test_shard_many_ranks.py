@@ -14,7 +14,8 @@ from paramserver.server.shard.machine.commands import SetView, decode, encode
 from paramserver.server.shard.machine.rank_values import NO_VALUES, AddGathered, ValuesRejected
 from paramserver.server.shard.machine.results import RejectReason
 from paramserver.server.shard.machine.tables.commands import UpdateRows, decode_rows, encode_rows
-from paramserver.wire.frames import PushFrame, PushKind
+from paramserver.wire.frames import PushKind
+from tests.push_frames import PushFrame
 from tests.unit.server.shard import kit
 from tests.unit.server.shard.kit import MODEL, Rank, expected_weights, same_bits, started, view_of
 

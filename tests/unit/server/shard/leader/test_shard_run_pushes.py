@@ -10,7 +10,8 @@ from paramserver.model.spec import TensorSpec
 from paramserver.numerics.codecs import Codec, encode
 from paramserver.server.shard.machine.kinds import decode
 from paramserver.server.shard.options import LeaderOptions
-from paramserver.wire.frames import PushFrame, PushKind
+from paramserver.wire.frames import PushKind
+from tests.push_frames import PushFrame
 from tests.unit.server.shard import kit
 
 BLOCK_BYTES = 4 * kit.ELEMENTS

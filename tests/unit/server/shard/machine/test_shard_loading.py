@@ -30,8 +30,8 @@ from paramserver.server.shard.machine.errors import MalformedCommand
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.results import Rejected, RejectReason, StatusResult, Stored
 from paramserver.server.shard.reads.blocks import BlockRead, Waiter
-from paramserver.wire.frames import NEXT_WEIGHTS_PART, BlockStatus, PushFrame, PushKind, decode_push, encode_push
-from tests.push_frames import as_run
+from paramserver.wire.frames import NEXT_WEIGHTS_PART, BlockStatus, PushKind
+from tests.push_frames import PushFrame, as_run, decode_push, encode_push
 from tests.unit.server.shard.kit import (
     EPOCH,
     MODEL,
