@@ -62,8 +62,8 @@ def test_a_job_passes_through_the_loss_of_each_of_three_brokers(cluster):
 
         def append_and_train(partitions):
             for partition in partitions:
-                kafka.append("clicks", partition, [b"%d" % next(numbers) for _ in range(5)])
-            missing = 5 * len(partitions)
+                kafka.append("clicks", partition, [b"%d" % next(numbers)])
+            missing = len(partitions)
             while missing:
                 push(model, list(map(int, batch := next(batches)))).result()
                 missing -= len(batch)
@@ -72,6 +72,8 @@ def test_a_job_passes_through_the_loss_of_each_of_three_brokers(cluster):
         for partition, broker in enumerate((1, 2, 3)):
             kafka.control(successor := broker % 3 + 1)
             kafka.stop(broker)
+            while not source._tracking.failing:  # The election lasts until the source has noticed the failure.
+                append_and_train([one for one in range(3) if one != partition])
             append_and_train([one for one in range(3) if one != partition])
             kafka.lead("clicks", partition, successor)
             append_and_train([partition])

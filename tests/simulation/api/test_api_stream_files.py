@@ -194,7 +194,6 @@ def test_a_batch_after_ten_thousand_files_costs_what_it_did_after_ten(client, tm
     counted(files.FileSource, "_may_have_more")
     counted(files.FileSource, "_read_file")
     counted(stored.Ledgers, "write")
-    monkeypatch.setattr(file_reader, "FINISHED_KEPT", 5)
     (few, few_calls, few_bytes), (many, many_calls, many_bytes) = cost(10), cost(10_000)
     assert (few + many, many_calls.keys(), many_calls["_read_file"]) == (10_000, few_calls.keys(), 10)
     assert many_calls["_may_have_more"] <= 1.1 * few_calls["_may_have_more"]

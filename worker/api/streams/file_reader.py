@@ -32,7 +32,7 @@ log = logging.getLogger("paramserver")
 
 OPEN_BYTES_MAX = 48 << 10
 """How much of a position the open files may take. Other files with unread lines wait in the order of their names."""
-FINISHED_KEPT = 16
+FINISHED_KEPT = 8
 """How many files stay open without unread lines, because they may grow. Up to twice as many wait to be closed."""
 ENDED_KEPT = 1000
 """How many vanished files a rank remembers, in case they return."""
