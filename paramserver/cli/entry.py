@@ -116,6 +116,7 @@ SECTIONS = {
             "weights rollback", "make an earlier version the newest again", "paramserver.cli.models.weights:ROLLBACK"
         ),
         Command("serve", "serve predictions from the newest weights over HTTP", "paramserver.cli.models.serve"),
+        Command("predict", "classify images with a network that `worker` trained", "paramserver.cli.models.predict"),
     ),
     "Back up and restore": (
         Command("backup create", "back up a cluster while it trains", "paramserver.cli.cluster.backup:CREATE"),

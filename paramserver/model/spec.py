@@ -45,6 +45,8 @@ BLOCK_TENSORS_MAX = 1024
 """The maximum number of tensors per block in a model with parameter groups. A block stores an update count for each."""
 TABLES_MAX = 256
 """The maximum number of embedding tables per model."""
+CARD_CHARACTERS_MAX = 256 << 10
+"""The maximum length of a model's card, which every description of the model includes."""
 WEIGHT_MAX = 1 << 24
 """The maximum weight of a worker in a round's weighted mean. Every integer up to this value is exact in float32."""
 STEP_MAX = 2**62
@@ -254,6 +256,8 @@ class ModelSpec:
     """The changes that the model has had, oldest first. It is None for a model that an older release created."""
     internal: bool | None = field(default=None, kw_only=True, compare=False, repr=False)
     """Whether a model named `OWNER.buffers` or `OWNER.N` belongs to `OWNER` (`ownership.py`). None is no record."""
+    card: str = field(default="", kw_only=True, compare=False, repr=False)
+    """JSON that states what the weights mean, such as the class names (M7 model-card). It is empty for most models."""
 
     @property
     def cohorts(self) -> dict[str, int]:
@@ -316,11 +320,16 @@ class ModelSpec:
         if not sound_block or self.block_bytes % BLOCK_BYTES_MULTIPLE:
             expected = f"a multiple of {BLOCK_BYTES_MULTIPLE} from {BLOCK_BYTES_MIN} to {BLOCK_BYTES_MAX}"
             problems.append(Problem("block_bytes", expected, str(self.block_bytes)))
+        problems += self._card_problems()
         problems += self._table_problems()
         tensor_problems = list(self._tensor_problems())
         if not tensor_problems and sound_block:
             tensor_problems += self._size_problems()
         return problems + (tensor_problems or list(self._group_problems()))
+
+    def _card_problems(self) -> Iterator[Problem]:
+        if len(self.card) > CARD_CHARACTERS_MAX:
+            yield Problem("card", f"at most {CARD_CHARACTERS_MAX} characters", f"{len(self.card)} characters")
 
     def _table_problems(self) -> Iterator[Problem]:
         if len(self.tables) > TABLES_MAX:

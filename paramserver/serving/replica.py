@@ -18,6 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
+from paramserver.errors import InvalidArgument
 from paramserver.serving.predictors import Maker, Predict
 from paramserver.worker.publish.subscriber import Weights
 from paramserver.worker.publish.table_following import RowsGone
@@ -43,7 +44,7 @@ class LoadedVersion:
 
 
 class PredictorUnavailable(Exception):
-    """The predictor could not be created from the first version."""
+    """The predictor could not be created from the first version. `__cause__` is the error of that attempt."""
 
 
 class PredictorFailed(Exception):
@@ -108,7 +109,9 @@ class LoadedVersions:
         except (Exception, SystemExit) as error:  # The receiving thread must survive any error in the user's code.
             self._report(weights.version, error)
             if self._working is None:
-                self._first(PredictorUnavailable(self.problem))
+                unavailable = PredictorUnavailable(self.problem)
+                unavailable.__cause__ = error
+                self._first(unavailable)
             return
         finally:
             self._loading = False
@@ -169,7 +172,8 @@ class LoadedVersions:
     def _report(self, version: int, error: BaseException) -> None:
         self.problem = f"version {version} of {self._name!r} cannot be used: {type(error).__name__}: {error}"
         kept = "" if self._working is None else f"; still serving version {self._working.version}"
-        log.error("%s%s", self.problem, kept, exc_info=error)
+        # The message of an InvalidArgument names its cause and its fix, so it needs no traceback.
+        log.error("%s%s", self.problem, kept, exc_info=None if isinstance(error, InvalidArgument) else error)
 
 
 def _attempt(replica: LoadedVersion, inputs: Any) -> Any:

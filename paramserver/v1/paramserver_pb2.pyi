@@ -591,6 +591,7 @@ class ModelSpec(google.protobuf.message.Message):
     STALENESS_FIELD_NUMBER: builtins.int
     HISTORY_FIELD_NUMBER: builtins.int
     INTERNAL_FIELD_NUMBER: builtins.int
+    CARD_FIELD_NUMBER: builtins.int
     name: builtins.str
     ranks: builtins.int
     reduction: global___Reduction.ValueType
@@ -610,6 +611,8 @@ class ModelSpec(google.protobuf.message.Message):
     """The changes that the model has had, as JSON (paramserver/model/history.py). Empty if the model has no record."""
     internal: builtins.bool
     """Whether a model named OWNER.buffers or OWNER.N belongs to OWNER. It is absent if its creator did not record that."""
+    card: builtins.str
+    """What the weights mean, such as the class names, as JSON. The servers store it and never interpret it."""
     @property
     def tensors(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TensorSpec]: ...
     @property
@@ -631,9 +634,10 @@ class ModelSpec(google.protobuf.message.Message):
         staleness: builtins.int = ...,
         history: builtins.str = ...,
         internal: builtins.bool | None = ...,
+        card: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_internal", b"_internal", "internal", b"internal", "optimizer", b"optimizer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_internal", b"_internal", "block_bytes", b"block_bytes", "grace_ms", b"grace_ms", "history", b"history", "internal", b"internal", "log_codec", b"log_codec", "min_workers", b"min_workers", "mode", b"mode", "name", b"name", "non_finite", b"non_finite", "optimizer", b"optimizer", "ranks", b"ranks", "reduction", b"reduction", "staleness", b"staleness", "tensors", b"tensors"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_internal", b"_internal", "block_bytes", b"block_bytes", "card", b"card", "grace_ms", b"grace_ms", "history", b"history", "internal", b"internal", "log_codec", b"log_codec", "min_workers", b"min_workers", "mode", b"mode", "name", b"name", "non_finite", b"non_finite", "optimizer", b"optimizer", "ranks", b"ranks", "reduction", b"reduction", "staleness", b"staleness", "tensors", b"tensors"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_internal", b"_internal"]) -> typing.Literal["internal"] | None: ...
 
 global___ModelSpec = ModelSpec

@@ -157,6 +157,7 @@ def spec_to_proto(spec: ModelSpec) -> Any:
         staleness=spec.staleness,
         history="" if spec.history is None else json.dumps(spec.history),
         internal=spec.internal,
+        card=spec.card,
     )
 
 
@@ -217,6 +218,7 @@ def spec_from_proto(message: Any) -> ModelSpec:
         tables=tuple(map(_table_from_json, with_tables.tables)),
         history=changes,
         internal=message.internal if message.HasField("internal") else None,
+        card=message.card,
     )
 
 

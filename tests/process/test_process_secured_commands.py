@@ -51,6 +51,7 @@ ARGUMENTS = {
     "weights mirror": "policy {own}/mirror --count 1",
     "weights rollback": "policy --to 1",
     "serve": "policy --module operator:getitem --listen {listen}",
+    "predict": "dense {shared}/images.npz",
     "backup create": "{own}/backup",
     "backup restore": "{shared}/backup",
     "lock": "nightly -- true",
@@ -62,6 +63,7 @@ REJECTED = {
     "group cancel": "no replica of group 1 is being moved",
     "model versions": "'dense' is not a run",
     "model rollback": "'dense' is not a run",
+    "predict": "the weights have no model card",
     "backup restore": "already has access tokens",
     **({} if find_spec("pyarrow") else {"table save": "pyarrow is not installed"}),
 }

@@ -7,7 +7,6 @@ import numpy as np
 import paramserver
 from paramserver.cli import codes
 from paramserver.lab.cluster import Cluster
-from paramserver.serving.bundled import Bundled
 from tests.process.small import SMALL
 
 
@@ -24,9 +23,8 @@ def test_other_classes_are_rejected_and_other_images_are_reported(tmp_path):
         first = train("pets.npz", ["cat", "dog"], 1, 2, "--json")
         classes = json.loads(first.stdout)["classes"]
         assert [(one["class"], one["name"]) for one in classes] == [(0, "cat"), (1, "dog")]
-        (served,) = Bundled(str(tmp_path / "pets.npz"), 10)(paramserver.Subscriber(client, "digits").pull())(
-            np.ones((1, 4, 4))
-        )
+        served = json.loads(cluster.command("predict", "digits", str(tmp_path / "pets.npz"), "--json").stdout)
+        served = served["predictions"][0]
         assert served["name"] == classes[served["class"]]["name"]
 
         client.model("digits").save(tmp_path / "saved.npz")

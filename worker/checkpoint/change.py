@@ -264,6 +264,8 @@ class Plan:
         self._check_nothing_is_lost(recorded=len(new_changes) < len(changes))
         self.spec = replace(asked, tables=tuple(map(self._table, asked.tables)), history=found.history)
         self.entry = self._entry(new_changes)
+        if not any(self.entry[2:-1]):  # Other or reset tensors may have another meaning (M7 model-card).
+            self.spec = replace(self.spec, card=found.card)
         # An older script may also follow the number of workers, so that alone does not make it a new one.
         edits = [one for one in new_changes if not (isinstance(one, _Resize) and _repeats(found, one))]
         if not any(map(any, edits)):

@@ -399,6 +399,7 @@ def _spec_to_json(spec: ModelSpec) -> dict[str, Any]:
         **(_groups_to_json(spec) if spec.param_groups else {}),
         **({} if spec.history is None else {"history": spec.history}),
         **({} if spec.internal is None else {"internal": spec.internal}),
+        **({"card": spec.card} if spec.card else {}),
     }
 
 
@@ -452,4 +453,5 @@ def _spec_from_json(said: Mapping[str, Any]) -> ModelSpec:
         tables=tuple(TableSpec.from_json(json.dumps(table)) for table in said.get("tables", ())),
         history=history.from_json(json.dumps(said["history"])) if "history" in said else None,
         internal=bool(said["internal"]) if "internal" in said else None,
+        card=str(said.get("card", "")),
     )

@@ -116,6 +116,8 @@ def compress(weights: Weights, how: Compression) -> tuple[memoryview, list[Tenso
             largest_error=float(np.abs((widened(restored) if kind == BF16 else restored) - values).max()),
         )
     about = {"format": VERSION, "version": weights.version, "epoch": weights.epoch, "shapes": shapes}
+    if weights._card:
+        about["card"] = weights._card
     if weights.tables:
         about |= {"format": WITH_TABLES, "tables": specs_of(weights.tables)}
     text = json.dumps(about | {"digest": _digest(about, stored)}, separators=(",", ":"))
@@ -154,7 +156,7 @@ def decompress(file: NamedTensors) -> Weights:
         if names:
             contents = NamedTensors(written({name: one for name, one in stored.items() if name not in names}).raw)
         weights = Weights(contents, about["version"], about["epoch"], expected, tuple(contents))
-        weights.tables = tables
+        weights.tables, weights._card = tables, str(about.get("card", ""))
         return weights
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         raise ProtocolError(f"invalid export description: {error!r}"[:300]) from None

@@ -334,7 +334,9 @@ class VersionReader:
             self._held.whole(made.flat, made.size, made.named)
             contents = self._held.taken(made.size)
             self._model = model.model
-        return Weights(contents, step, model.generation, made.named.hex())
+        weights = Weights(contents, step, model.generation, made.named.hex())
+        weights._card = model.spec.card
+        return weights
 
 
 def _without_state(weights: Weights) -> Weights:

@@ -26,6 +26,9 @@ class Weights(Mapping[str, Array]):
             `safetensors` and `torch()` cover only the dense tensors. So does `digest`, except in an export.
     """
 
+    _card = ""
+    """The card of the model that these weights come from, if it has one (M7 model-card)."""
+
     def __init__(
         self, contents: NamedTensors, version: int, epoch: int, named: str, changed: tuple[str, ...] = ()
     ) -> None:

@@ -18,15 +18,16 @@ from typing import TYPE_CHECKING, Any, TextIO
 
 from paramserver.cli import blas, codes, flags
 from paramserver.cli.codes import USAGE, CommandError
+from paramserver.cli.evaluation import evaluation_fields, evaluation_lines
 from paramserver.cli.flags import Flag
 from paramserver.cli.show import Facts, Screen, screen
-from paramserver.cli.text import escape, listing
+from paramserver.cli.text import escape
+from paramserver.common.listing import listed
 
 if TYPE_CHECKING:
     from paramserver.errors import ParameterServerError
     from paramserver.worker.bundled.training.config import TrainConfig
-    from paramserver.worker.bundled.training.evaluate import Evaluation
-    from paramserver.worker.bundled.training.events import Event
+    from paramserver.worker.bundled.training.events import DataLoaded, Event
     from paramserver.worker.bundled.training.train import TrainResult
 
 
@@ -66,6 +67,8 @@ FLAGS = (
     Flag("--model", "the network: mlp or cnn", flags.choice("mlp", "cnn"), "mlp", "NAME"),
     Flag("--data", "digits (from scikit-learn), a .csv or .npz file, or a directory with IDX, CSV or .npz files or "
          "with one subdirectory of images per class", flags.path, "digits", "digits|PATH"),
+    Flag("--test-data", "labelled images to hold out, as a file or directory [the test files of --data, or a fifth of "
+         "its images]", flags.path, metavar="PATH"),
     Flag("--classes", "number of classes, for labels 0 to N-1; class names and image directories are counted "
          "automatically", flags.integer(2, 256), 10, "N"),
     Flag("--bad-rows", "what to do with invalid rows: refuse to start, or skip and report them",
@@ -215,6 +218,7 @@ def config_of(values: flags.Values, problems: list[str]) -> TrainConfig:
         seed=values["seed"],
         network=network,
         data=values["data"],
+        test_data=values["test_data"],
         classes=values["classes"],
         bad_rows=values["bad_rows"],
         augmentation=augmentation,
@@ -232,6 +236,8 @@ def config_of(values: flags.Values, problems: list[str]) -> TrainConfig:
     problems += [
         f"--{problem}" if problem.startswith(("rank ", "ranks ")) else problem for problem in config.validate()
     ]
+    if values["data"] == digits.NAME and values["test_data"] is not None:
+        problems.append("--test-data needs --data PATH; the digits have their own held-out images")
     if values["data"] == digits.NAME and not digits.installed():
         problems.append("the digits data set needs scikit-learn: pip install 'paramserver[demo]'")
     return config
@@ -240,19 +246,7 @@ def config_of(values: flags.Values, problems: list[str]) -> TrainConfig:
 def tell(result: TrainResult, stream: TextIO, *, as_json: bool) -> None:
     if as_json:
         fields: dict[str, Any] = {
-            "accuracy": round(result.accuracy, 4),
-            "loss": round(result.evaluation.loss, 6),
-            "classes": [
-                {
-                    "class": one.label,
-                    **({"name": result.evaluation.names[one.label]} if result.evaluation.names else {}),
-                    "precision": _rounded(one.precision),
-                    "recall": _rounded(one.recall),
-                    "images": one.images,
-                    "taken": one.taken,
-                }
-                for one in result.evaluation.classes
-            ],
+            **evaluation_fields(result.evaluation),
             "digest": result.digest,
             "step": result.step,
             "first_step": result.first_step,
@@ -261,37 +255,12 @@ def tell(result: TrainResult, stream: TextIO, *, as_json: bool) -> None:
         }
         print(json.dumps(fields), flush=True)
         return
-    for line in evaluation_lines(result.evaluation):
+    for line in evaluation_lines(result.evaluation, "held-out images"):
         print(line, file=stream)
     rate = (result.step - result.first_step) / result.seconds if result.seconds > 0 else 0.0
     made = f"{result.step} steps ({result.first_step} before this start), {rate:.1f} steps/s"
     claim = "" if result.bit_identical_claimed else "  bit-identical: not guaranteed on this device or in this mode"
     print(f"done: {made}  accuracy {result.accuracy:.2%}  digest {result.digest}{claim}", file=stream, flush=True)
-
-
-def evaluation_lines(evaluation: Evaluation) -> list[str]:
-    """Format the evaluation on the held-out images. An undefined precision or recall is shown as a dash."""
-    names = dict(enumerate(map(escape, evaluation.names)))
-    rows = [
-        (
-            names.get(one.label, str(one.label)),
-            _share(one.precision),
-            _share(one.recall),
-            str(one.images),
-            str(one.taken),
-        )
-        for one in evaluation.classes
-    ]
-    lines = listing(("class", "precision", "recall", "images", "predicted"), rows)
-    return [f"held-out images: loss {evaluation.loss:.4f}  accuracy {evaluation.accuracy:.2%}", *lines]
-
-
-def _share(value: float | None) -> str:
-    return "-" if value is None else f"{value:.2%}"
-
-
-def _rounded(value: float | None) -> float | None:
-    return None if value is None else round(value, 4)
 
 
 def command_error(error: ParameterServerError) -> CommandError:
@@ -341,13 +310,7 @@ class EventReporter:
         self._write(event)
         match event:
             case events.DataLoaded():
-                size = " x ".join(map(str, event.image))
-                self._shown.event(
-                    f"data {event.name}: {event.training} images of {size} to train on, {event.held_out} held out, "
-                    f"{event.classes} classes; digest {event.digest[:8]}"
-                )
-                for line in event.bad_rows:
-                    self._shown.event(f"skipped: {line}", strong=True)
+                self._show_data(event)
             case events.Connected():
                 nodes = ", ".join(f"{node} at {address}" for node, address in sorted(event.nodes.items()))
                 self._shown.event(f"cluster {event.cluster}: nodes {nodes}")
@@ -387,6 +350,18 @@ class EventReporter:
                     self._shown.event(f"{who} now leads group {event.group}", strong=True)
         if self._step is not None:
             self._shown.update(self.facts())
+
+    def _show_data(self, data: DataLoaded) -> None:
+        size = " x ".join(map(str, data.image))
+        self._shown.event(
+            f"data {data.name}: {data.training} images of {size} to train on, {data.held_out} held out, "
+            f"{data.classes} classes; digest {data.digest[:8]}"
+        )
+        for line in data.bad_rows:
+            self._shown.event(f"skipped: {line}", strong=True)
+        if data.ignored:
+            names = listed(map(escape, data.ignored), ", ")
+            self._shown.event(f"ignored: {names}; to evaluate on a labelled file, pass --test-data", strong=True)
 
     def _write(self, event: Event) -> None:
         from paramserver.worker.bundled.training import events

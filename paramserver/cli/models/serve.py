@@ -20,6 +20,7 @@ from paramserver.cli import blas, codes, flags
 from paramserver.cli.codes import CommandError
 from paramserver.cli.connecting import connected, told
 from paramserver.cli.flags import Flag
+from paramserver.cli.models import classifier
 from paramserver.cli.models.models import say_if_missing
 from paramserver.cli.text import SENTENCE_MAX, escape
 
@@ -37,8 +38,8 @@ example, with `def predict(weights, inputs)` in ./my_model.py:
   paramserver serve policy --module my_model:predict --servers 127.0.0.1:7101
   curl --noproxy '*' -d '[[1, 2, 3]]' http://127.0.0.1:8000/predict
 
-example for a network that `paramserver worker` trains:
-  paramserver serve digits --data digits --servers 127.0.0.1:7101
+example for a network that `paramserver worker` trains, which needs no --module:
+  paramserver serve digits --servers 127.0.0.1:7101
 """
 NOTICE_S = 1.0
 
@@ -64,7 +65,7 @@ FLAGS = (
     flags.SERVERS,
     Flag(
         "--weights",
-        "serve this file from `paramserver model export` without servers; NAME only labels the metrics",
+        "serve this export or checkpoint without servers; NAME only labels the metrics",
         flags.path,
         metavar="FILE",
     ),
@@ -74,13 +75,7 @@ FLAGS = (
         _module,
         metavar="MODULE:NAME",
     ),
-    Flag(
-        "--data",
-        "serve a network that `paramserver worker` trains on this data: digits, a file or a directory",
-        flags.path,
-        metavar="digits|PATH",
-    ),
-    Flag("--classes", "number of classes, with --data", flags.integer(2, 256), 10, "N"),
+    *classifier.FLAGS,
     Flag("--listen", "address to bind for HTTP", flags.endpoint, "127.0.0.1:8000", "HOST:PORT"),
     Flag("--allow-remote", "allow a non-loopback address; the port has no authentication"),
     Flag(
@@ -125,10 +120,8 @@ def adjust(known: tuple[Flag, ...], parsed: argparse.Namespace) -> tuple[Flag, .
 def run(values: flags.Values, problems: list[str]) -> int:
     from paramserver.server.config import is_loopback, split_address
 
-    if len({"module", "data"} & values.given) != 1 and not any(
-        one.startswith(("--module", "--data")) for one in problems
-    ):
-        problems.append("expected --module MODULE:NAME, or --data for a network that `paramserver worker` trains")
+    if {"module", "data"} <= values.given:
+        problems.append("--data cannot be used with --module; it is for a network that `paramserver worker` trains")
     if {"cache_rows", "copy_tables"} <= values.given:
         problems.append("--cache-rows cannot be used with --copy-tables, which keeps all rows")
     if values["allow_stale"] and values["copy_tables"]:
@@ -140,11 +133,12 @@ def run(values: flags.Values, problems: list[str]) -> int:
             f"--listen {address} is not loopback, and the port has no authentication; add --allow-remote to bind it"
         )
     flags.raise_problems(problems, "serve")
-    if values["data"] is not None:
+    if values["module"] is None:
         blas.one_thread()
 
     import paramserver
     from paramserver.consensus.descriptors import raise_limit
+    from paramserver.errors import InvalidArgument
     from paramserver.logs import log_to_stderr
     from paramserver.serving.follower import VersionFollower
     from paramserver.serving.replica import PredictorUnavailable
@@ -153,7 +147,8 @@ def run(values: flags.Values, problems: list[str]) -> int:
 
     log_to_stderr()
     raise_limit()  # the service's connections need more than the usual 1,024 file descriptors
-    make = _maker(values)
+    classifiers = classifier.Classifiers(values, "serve it with --module MODULE:NAME")
+    make = _maker(values, classifiers)
     try:
         service = Service(
             values["NAME"],
@@ -176,9 +171,10 @@ def run(values: flags.Values, problems: list[str]) -> int:
         follow: Callable[[LoadedVersions], Source]
         if values["weights"] is not None:
             with told():
-                follow = partial(FileSource, paramserver.load_weights(values["weights"]))
+                follow = partial(FileSource, classifiers.read_file(values["weights"]))
         else:
             client = stack.enter_context(connected(values))
+            classifiers.use_servers(client, values["NAME"])
             if values["allow_stale"]:  # The notice needs a majority, and must not delay the start.
                 client.timeout = min(values["timeout"], NOTICE_S)
             say_if_missing(client, values["NAME"])
@@ -200,6 +196,9 @@ def run(values: flags.Values, problems: list[str]) -> int:
         try:
             asyncio.run(service.run(follow, ready))
         except PredictorUnavailable as error:
+            with told():
+                if values["module"] is None and isinstance(error.__cause__, InvalidArgument):
+                    raise error.__cause__ from None
             hint = "see the traceback in the log, and check the name and --module or --data"
             raise CommandError(escape(error, SENTENCE_MAX), hint) from None
     return codes.OK
@@ -213,7 +212,7 @@ def _tls_problem(servers: Sequence[str]) -> str:
     return problems[0] if all(problems) else ""
 
 
-def _maker(values: flags.Values) -> Maker:
+def _maker(values: flags.Values, classifiers: classifier.Classifiers) -> Maker:
     if values["module"] is not None:
         from paramserver.serving.predictors import NoPredictor, from_module
 
@@ -223,10 +222,6 @@ def _maker(values: flags.Values) -> Maker:
             if error.__cause__ is not None:
                 logging.getLogger(__name__).error("importing %s", values["module"], exc_info=error.__cause__)
             raise CommandError(escape(error, SENTENCE_MAX), "nothing was started", code=codes.USAGE) from None
-    from paramserver.errors import InvalidArgument
     from paramserver.serving.bundled import Bundled
 
-    try:
-        return Bundled(values["data"], values["classes"])
-    except InvalidArgument as error:
-        raise CommandError(error.cause, error.hint, code=codes.USAGE) from None
+    return lambda weights: Bundled(classifiers.of(weights))

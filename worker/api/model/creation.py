@@ -72,10 +72,15 @@ class ModelCreator:
         keep two of them from sending values at once. The lock does.
         """
         self._internal: set[str] = set()
+        self._cards: dict[str, str] = {}
 
     def declare_internal(self, name: str) -> None:
         """Record, if this client creates the model, that it belongs to the name before its last dot."""
         self._internal.add(composed(name))
+
+    def declare_card(self, name: str, card: str) -> None:
+        """Store this card with the model, if this client creates it (M7 model-card)."""
+        self._cards[composed(name)] = card
 
     async def opened(
         self,
@@ -93,6 +98,7 @@ class ModelCreator:
         the result of `changes`, so it records them.
         """
         asked = replace(spec.named(name), history=(Entry(0, changes),) if changes else ())
+        asked = replace(asked, card=self._cards.get(composed(name), ""))
         if needs_record(asked):
             asked = replace(asked, internal=composed(name) in self._internal)
         try:

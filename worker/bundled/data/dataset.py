@@ -72,6 +72,8 @@ class Dataset:
     """If the pixels were rescaled, the original values that became 0 and `pixel_max`."""
     class_names: tuple[str, ...] = ()
     """The name of each class. It is empty if the labels are numbers."""
+    ignored: tuple[str, ...] = ()
+    """The files and directories at the data set's path that were not read."""
 
     @property
     def image(self) -> tuple[int, int]:

@@ -32,8 +32,9 @@ from paramserver.worker.bundled.data.checks import (
     checked,
     labelled,
 )
+from paramserver.worker.bundled.data.convert import Array, Rows
 from paramserver.worker.bundled.data.dataset import BadRows, Dataset, Images
-from paramserver.worker.bundled.data.naming import FILES, PARTS, find
+from paramserver.worker.bundled.data.naming import FILES, PARTS, find, is_transposed
 
 _UNSIGNED_BYTES = 8
 _INTEGERS = 12
@@ -46,8 +47,9 @@ _GZIP, _IDX = b"\x1f\x8b", b"\0\0"
 """The first two bytes of each file type."""
 _GZIP_RATIO_MAX = 1040
 """Deflate cannot compress by more than 1032 to 1."""
+_UPRIGHT = "turned upright: EMNIST is stored on its side"
 
-__all__ = ["BAD_ROWS", "FILES", "OnBadRows", "load"]
+__all__ = ["BAD_ROWS", "FILES", "OnBadRows", "load", "read_one"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,9 +82,24 @@ def load(folder: Path, *, classes: int, bad_rows: OnBadRows = "refuse") -> Datas
         images, some = _pair(*files.pair(part), classes)
         parts.append(images.transposed() if files.transposed else images)
         bad += some
-    name = f"{folder} (turned upright: EMNIST is stored on its side)" if files.transposed else str(folder)
+    name = f"{folder} ({_UPRIGHT})" if files.transposed else str(folder)
     training, held_out = parts
     return checked(name, training, held_out, bad, classes=classes, bad_rows=bad_rows)
+
+
+def read_one(images: Path, labels: Path | None) -> Rows:
+    """Return the images of one file, with the labels of the other if there is one. Raises InvalidArgument."""
+    if labels is None:
+        pixels, declared = _values(images, _IMAGES)
+        named, bad = np.full(len(pixels), ""), _cut_off(images, len(pixels), declared)
+    else:
+        pixels, named, bad = _matched(images, labels)
+    rows = Rows(images.name, [], named, range(len(pixels)), eight_bit=True, bad=bad, paths=[images, labels or images])
+    if is_transposed(images.name):
+        pixels = pixels.transpose(0, 2, 1)
+        rows.notes.append(_UPRIGHT)
+    rows.blocks = [pixels] if len(pixels) else []
+    return rows
 
 
 @contextmanager
@@ -182,21 +199,28 @@ def _too_long(path: Path, declared: str, expected: int) -> InvalidArgument:
 
 def _pair(images: Path, labels: Path, classes: int) -> tuple[Images, list[BadRows]]:
     """Return the rows with a complete image and a label from 0 to classes - 1, and a report of the others."""
+    pixels, named, bad = _matched(images, labels)
+    found, some = labelled(pixels, named, classes, labels.name)
+    return found, bad + some
+
+
+def _matched(images: Path, labels: Path) -> tuple[Array, Array, list[BadRows]]:
+    """Return the complete images that have a label, their labels, and a report of the other rows."""
     pixels, images_declared = _values(images, _IMAGES)
     named, labels_declared = _values(labels, _LABELS, _LABELS_AND_MORE)
     named = named[:, 0] if named.ndim > 1 else named
-    bad: list[BadRows] = []
-    for path, there, declared in ((images, len(pixels), images_declared), (labels, len(named), labels_declared)):
-        if there < declared:
-            bad.append(_bad(path, np.arange(there, min(declared, there + NAMED_MAX)), declared - there, "cut off"))
+    bad = _cut_off(images, len(pixels), images_declared) + _cut_off(labels, len(named), labels_declared)
     if images_declared != labels_declared:
         few, more = sorted((images_declared, labels_declared))
         path, missing = (images, "label") if images_declared > labels_declared else (labels, "image")
         bad.append(_bad(path, np.arange(few, min(more, few + NAMED_MAX)), more - few, f"without {missing}"))
     count = min(len(pixels), len(named))
-    pixels, named = pixels[:count], named[:count]
-    found, some = labelled(pixels, named, classes, labels.name)
-    return found, bad + some
+    return pixels[:count], named[:count], bad
+
+
+def _cut_off(path: Path, there: int, declared: int) -> list[BadRows]:
+    first = np.arange(there, min(declared, there + NAMED_MAX))
+    return [_bad(path, first, declared - there, "cut off")] if there < declared else []
 
 
 def _bad(path: Path, first: npt.NDArray[np.int64], count: int, why: str) -> BadRows:

@@ -44,12 +44,7 @@ def find(folder: Path, depth: int = DEPTH_MAX) -> tuple[Path, Path | None] | Non
 
 def read(training: Path, held_out: Path | None) -> tuple[list[Rows], int]:
     """Return the images of both directories, and the number of classes. Raises InvalidArgument."""
-    try:
-        import PIL  # noqa: F401
-    except ImportError:
-        raise InvalidArgument(
-            f"data {training}: reading image files needs Pillow", "pip install 'paramserver[images]'"
-        ) from None
+    _require_pillow(training)
     folders = [training] if held_out is None else [training, held_out]
     files = [[(one.name, path) for one in _folders(folder) for path in _images(one)] for folder in folders]
     names = sorted({name for name, _ in files[0]})
@@ -63,17 +58,54 @@ def read(training: Path, held_out: Path | None) -> tuple[list[Rows], int]:
     return [_rows(folder, some, size, numeric) for folder, some in zip(folders, files, strict=True)], classes
 
 
+def held_out_part(folder: Path, depth: int = DEPTH_MAX) -> Path:
+    """Return the test or validation directory if `folder` holds a complete data set, and otherwise `folder`."""
+    below = _folders(folder)
+    if held_out := next((second for _, second in pairs(below) if second is not None), None):
+        return held_out
+    if len(below) == 1 and depth and _folders(below[0]) and not any(map(_is_image, os.listdir(folder))):
+        return held_out_part(below[0], depth - 1)  # An unpacked archive adds a directory level.
+    return folder
+
+
+def read_one(path: Path, image: tuple[int, int]) -> Rows | None:
+    """Return an image file, or all images below a directory, resized to (height, width). Return None if there are none.
+
+    An image's label is the name of the subdirectory that contains it, if any. Raises InvalidArgument.
+    """
+    if path.is_dir():
+        folder, paths = path, _images(path)
+    else:
+        folder, paths = path.parent, [path] if _is_image(path.name) else []
+    if not paths:
+        return None
+    _require_pillow(path)
+    if len(paths) * image[0] * image[1] > BYTES_MAX:
+        raise InvalidArgument(f"data {path}: {len(paths)} images exceed {BYTES_MAX} bytes", "use fewer")
+    files = [("" if one.parent == folder else one.relative_to(folder).parts[0], one) for one in paths]
+    return _rows(folder, files, (image[1], image[0]), numeric=False)
+
+
+def _require_pillow(path: Path) -> None:
+    try:
+        import PIL  # noqa: F401
+    except ImportError:
+        raise InvalidArgument(
+            f"data {path}: reading image files needs Pillow", "pip install 'paramserver[images]'"
+        ) from None
+
+
 def _folders(folder: Path) -> list[Path]:
     with os.scandir(folder) as entries:
-        return sorted(Path(one) for one in entries if one.is_dir() and not _hidden(one.name))
+        return sorted(Path(one) for one in entries if one.is_dir() and not is_hidden(one.name))
 
 
-def _hidden(name: str) -> bool:
+def is_hidden(name: str) -> bool:
     return name.startswith(".") or name in ("__MACOSX", "__pycache__", "lost+found")
 
 
 def _is_image(name: str) -> bool:
-    return name.lower().endswith(ENDINGS) and not _hidden(name)
+    return name.lower().endswith(ENDINGS) and not is_hidden(name)
 
 
 def _has_classes(folder: Path) -> bool:
@@ -145,6 +177,8 @@ def _rows(folder: Path, files: list[tuple[str, Path]], size: tuple[int, int], nu
         named=not numeric,
         bad=bad_rows_at(folder.name, unreadable, "that Pillow cannot read as 8- or 16-bit images"),
         notes=list(notes),
+        paths=[path for _, path in files],
+        rendered=True,
     )
 
 

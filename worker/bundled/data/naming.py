@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections import defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -43,6 +44,8 @@ _NAME = re.compile(
     re.IGNORECASE,
 )
 """The name of an IDX file. A browser appends a number such as "(1)" to a repeated download."""
+_COUNT_OR_GZIP = re.compile(r"[-_. ]*(?<![a-z\d])(?:\(\d+\)|\d+k?)(?![a-z\d])|[-_. ]+(?=\.)|\.gz$")
+"""The parts in which the names of a pair may differ: a row count, a browser's "(1)", and the ending of gzip."""
 _TRANSPOSED = "emnist"
 """EMNIST stores its images column by column."""
 
@@ -62,7 +65,7 @@ class FileSet:
 
     @property
     def transposed(self) -> bool:
-        return self.name.lower().startswith(_TRANSPOSED)
+        return is_transposed(self.name)
 
     @property
     def choice(self) -> str:
@@ -102,14 +105,42 @@ def split_of(name: str) -> tuple[str | None, str]:
 def pairs(paths: Iterable[Path]) -> list[tuple[Path, Path | None]]:
     """Pair each training path with its test path in the same directory, such as `x_train.npy` with `x_test.npy`.
 
-    If there is no test path, use the validation path. If there is neither, use None.
+    If there is no test path, use the validation path. If there is neither, use None. The names may differ in a number,
+    as in `mnist_train_100.csv` and `mnist_test_10.csv`, if that leaves only one way to pair them.
     """
     named = {(path.parent, *split_of(path.name)): path for path in paths}
-    return [
-        (path, named.get((folder, "test", rest)) or named.get((folder, "val", rest)))
-        for (folder, split, rest), path in named.items()
-        if split == "train"
-    ]
+    similar: defaultdict[tuple[Path, str | None, str], list[Path]] = defaultdict(list)
+    for (folder, split, rest), path in named.items():
+        similar[folder, split, _COUNT_OR_GZIP.sub("", rest)].append(path)
+
+    def counterpart(folder: Path, rest: str) -> Path | None:
+        if exact := named.get((folder, "test", rest)) or named.get((folder, "val", rest)):
+            return exact
+        training, tests, validations = (
+            similar[folder, split, _COUNT_OR_GZIP.sub("", rest)] for split in ("train", "test", "val")
+        )
+        candidates = tests or validations
+        return candidates[0] if len(training) == len(candidates) == 1 else None
+
+    return [(path, counterpart(folder, rest)) for (folder, split, rest), path in named.items() if split == "train"]
+
+
+def is_transposed(name: str) -> bool:
+    """Return whether the IDX files with this name or prefix store their images column by column."""
+    return name.lower().startswith(_TRANSPOSED)
+
+
+def is_idx_images(path: Path) -> bool:
+    return "idx3" in path.name.lower() and path.is_file()
+
+
+def labels_of(images: Path) -> Path | None:
+    """Return the label file that belongs to an IDX file of images, if there is one."""
+    for found in _sets(below(images.parent, 0)):
+        for (part, what), path in found.files.items():
+            if what == "images" and images.name in (path.name, f"{path.name}.gz"):
+                return found.files.get((part, "labels"))
+    return None
 
 
 def ambiguous(place: Path, choices: Iterable[object]) -> InvalidArgument:

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import numpy as np
 
+from paramserver.common.listing import listed
 from paramserver.errors import InvalidArgument
 from paramserver.worker.bundled.data.checks import BYTES_MAX, SIDE_MAX
 from paramserver.worker.bundled.data.convert import Array, Rows
@@ -43,7 +44,30 @@ def read(path: Path, held_out: Path | None) -> list[Rows]:
     places = [(path, names) for names in pairs]
     if held_out is not None and len(pairs) == 1:
         places.append((held_out, _pairs(held_out)[-1]))
-    return [_rows(file, images, file, labels) for file, (images, labels) in places]
+    parts = [_rows(file, images, file, labels) for file, (images, labels) in places]
+    if unused := [name for name in _names(path) if not any(name in pair for pair in pairs)]:
+        parts[0].notes.append(f"ignored arrays {listed(unused, ', ')}")
+    return parts
+
+
+def read_one(path: Path) -> Rows:
+    """Return the test images of a file, or else its only images. They need not have labels. Raises InvalidArgument."""
+    names = _names(path)
+    if len(names) == 1:
+        labels_file = path.with_name(path.name.replace("-imgs.", "-labels."))
+        has_labels = labels_file != path and labels_file.exists()
+        return _rows(path, names[0], labels_file, "arr_0") if has_labels else _unlabelled(path, names[0])
+    found = _roles(names)
+    roles = next((found[split] for split in ("test", "val", None, "train") if "images" in found.get(split, ())), None)
+    if roles is not None and "labels" not in roles:
+        rows = _unlabelled(path, roles["images"])
+        rows.notes.append(f"images from {roles['images']}")
+        return rows
+    images, labels = (roles["images"], roles["labels"]) if roles else _pairs(path)[-1]
+    rows = _rows(path, images, path, labels)
+    if len(names) > 2:
+        rows.notes.append(f"images from {images}")
+    return rows
 
 
 def read_separate(prefix: Path) -> list[Rows]:
@@ -67,20 +91,14 @@ def separate(place: Path) -> Path | None:
 
 def _pairs(path: Path) -> list[tuple[str, str]]:
     """Return the names of the (image, label) arrays for training, followed by the held-out pair if there is one."""
+    names = _names(path)
     with _opened(path) as archive:
-        names = [one.removesuffix(".npy") for one in archive.namelist() if one.endswith(".npy")]
         if all(re.fullmatch(r"arr_\d", name) for name in names):  # np.savez gives these names to positional arguments.
             labels = [name for name in names if math.prod(_header(archive, name)[0][1:]) == 1]
             images = [name for name in names if name not in labels]
             if len(images) == len(labels) in (1, 2):
                 return list(zip(images, labels, strict=True))
-    found: dict[str | None, dict[str, str]] = {}
-    for name in names:
-        split, rest = split_of(name)
-        words = set(re.findall("[a-z]+", rest))
-        role = next((role for role, known in _ROLES.items() if words and words <= known), None)
-        if role is not None:
-            found.setdefault(split, {}).setdefault(role, name)
+    found = _roles(names)
     complete = {split: (roles["images"], roles["labels"]) for split, roles in found.items() if len(roles) == 2}
     if len(complete) == 1 and "train" not in found:
         return list(complete.values())
@@ -92,6 +110,29 @@ def _pairs(path: Path) -> list[tuple[str, str]]:
     return [training, held_out] if held_out else [training]
 
 
+def _names(path: Path) -> list[str]:
+    with _opened(path) as archive:
+        return [one.removesuffix(".npy") for one in archive.namelist() if one.endswith(".npy")]
+
+
+def _roles(names: list[str]) -> dict[str | None, dict[str, str]]:
+    """Return the name of each array by its split, and then by "images" or "labels"."""
+    found: dict[str | None, dict[str, str]] = {}
+    for name in names:
+        split, rest = split_of(name)
+        words = set(re.findall("[a-z]+", rest))
+        role = next((role for role, known in _ROLES.items() if words and words <= known), None)
+        if role is not None:
+            found.setdefault(split, {}).setdefault(role, name)
+    return found
+
+
+def _unlabelled(path: Path, name: str) -> Rows:
+    images = _images(_array(path, name), f"data {path}: {name}")
+    labels, eight_bit = np.full(len(images), ""), images.dtype == np.uint8
+    return Rows(f"{path.name}, {name}", [images], labels, range(len(images)), eight_bit=eight_bit, paths=[path])
+
+
 def _rows(images_file: Path, images_name: str, labels_file: Path, labels_name: str) -> Rows:
     images = _images(_array(images_file, images_name), f"data {images_file}: {images_name}")
     labels = _labels(_array(labels_file, labels_name), f"data {labels_file}: {labels_name}")
@@ -101,7 +142,8 @@ def _rows(images_file: Path, images_name: str, labels_file: Path, labels_name: s
             "each image needs one label, and the first axis must count the images",
         )
     file = f"{labels_file.name}, {labels_name}"
-    return Rows(file, [images], labels, range(len(labels)), eight_bit=images.dtype == np.uint8)
+    paths = [images_file, labels_file]
+    return Rows(file, [images], labels, range(len(labels)), eight_bit=images.dtype == np.uint8, paths=paths)
 
 
 def _images(array: Array, what: str) -> Array:

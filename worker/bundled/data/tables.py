@@ -10,10 +10,12 @@ import math
 import re
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
 from operator import itemgetter
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 
@@ -44,6 +46,14 @@ class _Columns:
     notes: tuple[str, ...] = ()
 
 
+class _Layout(NamedTuple):
+    separator: str
+    start: int
+    """The line at which the images begin."""
+    columns: _Columns
+    header: list[str] | None
+
+
 def read(path: Path, held_out: Path | None, classes: int) -> list[Rows]:
     """Return the rows of `path`, and those of `held_out` if it has labels (Kaggle's test.csv has none).
 
@@ -61,18 +71,34 @@ def read(path: Path, held_out: Path | None, classes: int) -> list[Rows]:
     return [training, test]
 
 
+def read_one(path: Path, classes: int) -> Rows:
+    """Return the rows of one file, which need not have labels. Raises InvalidArgument."""
+    with _opened(path) as file:
+        return _rows(file, _layout(file, classes, None))
+
+
 def _read(path: Path, classes: int, label_first: bool | None) -> tuple[Rows | None, bool | None]:
     """Return the file's rows, and whether the labels are in the first column.
 
     The rows are None if the file has no labels. The second value is None unless the file has labels and no header.
     """
+    with _opened(path) as file:
+        layout = _layout(file, classes, label_first)
+        rows = None if layout.columns.label is None else _rows(file, layout)
+    if rows is None or (rows.blocks and not rows.has_label.any()):
+        return None, None
+    return rows, None if layout.header else layout.columns.label == 0
+
+
+@contextmanager
+def _opened(path: Path) -> Iterator[DelimitedFile]:
     try:
-        return _images(DelimitedFile(path), classes, label_first)
+        yield DelimitedFile(path)
     except TextFileError as error:
         raise InvalidArgument(f"data {path}: {error.cause}", error.hint) from None
 
 
-def _images(file: DelimitedFile, classes: int, label_first: bool | None) -> tuple[Rows | None, bool | None]:
+def _layout(file: DelimitedFile, classes: int, label_first: bool | None) -> _Layout:
     path = file.path
     if (separator := file.regular_separator(_COLUMNS_MIN)) is None:
         raise InvalidArgument(
@@ -80,16 +106,17 @@ def _images(file: DelimitedFile, classes: int, label_first: bool | None) -> tupl
         )
     start, first = _first_row(file, separator)
     if _is_header(first):
-        return _rows(file, separator, start + 1, _named_columns(path, first), first), None
+        return _Layout(separator, start + 1, _named_columns(path, first), first)
     if math.isqrt(len(first)) ** 2 == len(first):
-        return None, None
+        columns = _Columns(len(first), None, list(range(len(first))), _square(path, len(first), _HEADER_HINT))
+        return _Layout(separator, start, columns, None)
     image = _square(path, len(first) - 1, _HEADER_HINT)
     if label_first is None:
         label_first = _label_is_first(file, separator, start, len(first), classes)
     label = 0 if label_first else len(first) - 1
     pixels = [column for column in range(len(first)) if column != label]
     note = f"labels from the {'first' if label_first else 'last'} column"
-    return _rows(file, separator, start, _Columns(len(first), label, pixels, image, (note,)), None), label_first
+    return _Layout(separator, start, _Columns(len(first), label, pixels, image, (note,)), None)
 
 
 def _records(file: DelimitedFile, separator: str, start: int = 0) -> Iterator[tuple[int, list[str]]]:
@@ -192,9 +219,8 @@ def _label_is_first(file: DelimitedFile, separator: str, start: int, count: int,
     return plausible[0]
 
 
-def _rows(file: DelimitedFile, separator: str, start: int, columns: _Columns, header: list[str] | None) -> Rows | None:
-    if columns.label is None:
-        return None
+def _rows(file: DelimitedFile, layout: _Layout) -> Rows:
+    separator, start, columns, header = layout
     path = file.path
     pick = itemgetter(*columns.pixels)
     blocks: list[Array] = []
@@ -203,7 +229,7 @@ def _rows(file: DelimitedFile, separator: str, start: int, columns: _Columns, he
     lines: list[int | str] = []
     uneven: list[int | str] = []
     unreadable: list[int | str] = []
-    needed = max(columns.label, *columns.pixels) + 1
+    needed = max(columns.pixels) + 1 if header is not None else columns.count
     for line, cells in _records(file, separator, start):
         if not needed <= len(cells) <= columns.count:
             if not cells[0].lstrip().startswith("#"):
@@ -212,7 +238,7 @@ def _rows(file: DelimitedFile, separator: str, start: int, columns: _Columns, he
             if header is not None and cells == header:
                 continue  # Concatenated files repeat the header, which may consist of numbers.
             pending.append(values)
-            labels.append(cells[columns.label].strip())
+            labels.append(_label(cells, columns.label))
             lines.append(f"line {line}")
             if len(labels) * len(values) > BYTES_MAX:
                 raise InvalidArgument(f"data {path}: more than {BYTES_MAX} pixels", "use fewer rows")
@@ -222,11 +248,14 @@ def _rows(file: DelimitedFile, separator: str, start: int, columns: _Columns, he
             unreadable.append(f"line {line}")
     if pending:
         blocks.append(_block(pending, columns.image))
-    if labels and not any(labels):
-        return None
     bad = bad_rows_at(path.name, uneven, f"without exactly {columns.count} columns")
     bad += bad_rows_at(path.name, unreadable, "with a pixel that is not a number")
-    return Rows(path.name, blocks, np.array(labels, np.str_), lines, bad=bad, notes=list(columns.notes))
+    return Rows(path.name, blocks, np.array(labels, np.str_), lines, bad=bad, notes=list(columns.notes), paths=[path])
+
+
+def _label(cells: list[str], column: int | None) -> str:
+    """Return the row's label, or "". An empty label in the last column has been trimmed from `cells`."""
+    return cells[column].strip() if column is not None and column < len(cells) else ""
 
 
 def _pixels(cells: tuple[str, ...]) -> Array | None:

@@ -68,6 +68,8 @@ class TrainConfig:
     """The sizes of the hidden layers of the "mlp" network."""
     data: str = digits.NAME
     """Either "digits" or the path of a data set."""
+    test_data: str | None = None
+    """The path of labelled held-out images, which replace those of `data`."""
     classes: int = digits.CLASSES
     bad_rows: OnBadRows = "refuse"
     """Whether invalid rows in the data are an error or are skipped."""
@@ -174,7 +176,7 @@ class TrainConfig:
 
     @cached_property
     def _dataset(self) -> Dataset:
-        return sources.load(self.data, classes=self.classes, bad_rows=self.bad_rows)
+        return sources.load(self.data, classes=self.classes, bad_rows=self.bad_rows, test=self.test_data)
 
     def batches(self, data: Dataset, rank: int | None = None) -> Batches:
         """Return the batches of `rank`, which defaults to this configuration's rank."""

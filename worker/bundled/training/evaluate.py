@@ -5,7 +5,7 @@ All values come from one pass over the images. An undefined value is None.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -61,11 +61,20 @@ def evaluate(
     `images` has the shape [n, height, width], and `labels` is a NumPy array [n]. `prepare` converts each slice of
     `images` to the network's input on the device of `xp`, so the images need not all be held as floats.
     """
-    loss = 0.0
+    starts = range(0, len(labels), IMAGES_AT_ONCE)
+    batches = (network.logits(weights, prepare(images[first : first + IMAGES_AT_ONCE])) for first in starts)
+    return score(batches, labels, classes=classes, names=names, xp=xp)
+
+
+def score(
+    batches: Iterable[Array], labels: npt.NDArray[np.int64], *, classes: int, names: tuple[str, ...] = (), xp: Any = np
+) -> Evaluation:
+    """Compare the logits of consecutive batches of images with at least one label."""
+    loss, first = 0.0, 0
     counts = np.zeros((classes, classes), np.int64)
-    for first in range(0, len(labels), IMAGES_AT_ONCE):
-        some = labels[first : first + IMAGES_AT_ONCE]
-        logits = network.logits(weights, prepare(images[first : first + IMAGES_AT_ONCE]))
+    for logits in batches:
+        some = labels[first : first + len(logits)]
+        first += len(logits)
         losses, _ = cross_entropy(xp, logits, xp.asarray(some))
         loss += float(losses.sum(dtype=np.float64))
         taken = logits.argmax(axis=1)

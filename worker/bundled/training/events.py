@@ -16,7 +16,8 @@ from paramserver.worker.bundled.training.evaluate import Evaluation
 class DataLoaded:
     """The data set was loaded.
 
-    `image` is (height, width), `digest` identifies the data, and `bad_rows` describes the skipped rows.
+    `image` is (height, width), `digest` identifies the data, and `bad_rows` describes the skipped rows. `ignored` has
+    the files and directories that were not read.
     """
 
     time_s: float
@@ -28,6 +29,7 @@ class DataLoaded:
     digest: str
     bad_rows: tuple[str, ...] = ()
     class_names: tuple[str, ...] = ()
+    ignored: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,6 +31,7 @@ from paramserver.worker.api.model.model import Model
 from paramserver.worker.bundled.data.batches import ImageBatch
 from paramserver.worker.bundled.data.prefetch import Prefetch
 from paramserver.worker.bundled.training import provenance
+from paramserver.worker.bundled.training.card import Card
 from paramserver.worker.bundled.training.config import EVALUATE_EVERY_MIN, TrainConfig
 from paramserver.worker.bundled.training.evaluate import Evaluation, evaluate
 from paramserver.worker.bundled.training.events import (
@@ -135,6 +136,7 @@ class _Run:
             digest=data.digest(),
             bad_rows=tuple(map(str, data.bad_rows)),
             class_names=data.class_names,
+            ignored=data.ignored,
         )
         self._emit(loaded)
         with self._connect() as client:
@@ -161,6 +163,7 @@ class _Run:
     def _open(self, client: Client) -> Model:
         config = self._config
         spec = config.spec()
+        client._creator.declare_card(spec.name, Card.of(config.load(), config.network, config.hidden).to_json())
 
         def attempt() -> Model:
             return client.model(
@@ -185,6 +188,8 @@ class _Run:
     def _train(self, client: Client, model: Model, loaded: DataLoaded) -> TrainResult:
         config = replace(self._config, rank=model.rank)
         warning = _Patience(self, model.step).calls(lambda: provenance.compare(model, config.data, loaded, ATTEMPT_S))
+        if model.spec.card:
+            self._data = Card.from_json(model.spec.card).applied_to(self._config.load())
         began = time.monotonic()
         first_step = model.step
         self._emit(

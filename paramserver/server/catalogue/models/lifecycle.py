@@ -120,7 +120,7 @@ class Lifecycle:
             self._check_all_nodes_know(spec)
             spec, groups = await self._place(spec, rule)
         else:
-            spec = replace(spec, history=existing.spec.history)
+            spec = replace(spec, history=existing.spec.history, card=existing.spec.card)
         answer = await self._commit_spec(caller, CreateModel(spec, rule, groups))
         return await self._complete(reconciler, answer.value)
 
@@ -155,7 +155,7 @@ class Lifecycle:
             if before and with_limits_of(before.spec, spec) == before.spec and spec.mode is not Mode.PUBLISHED:
                 await self._check_replaceable(caller, before, replacement)
             self._refuse_unexpected_drops(spec, loads=True)
-            spec = replace(await self._grow_existing(caller, spec), history=spec.history)
+            spec = replace(await self._grow_existing(caller, spec), history=spec.history, card=spec.card)
         rule = self._rule(spec)
         spec, copy_of = with_shifts(spec, saved_shifts), self._with_same_tables(spec) if changes else 0
         spec, groups = await self._place(spec, rule, parts=parts, copy_of=copy_of)

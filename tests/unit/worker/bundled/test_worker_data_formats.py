@@ -14,11 +14,13 @@ import pytest
 from PIL import Image
 
 from paramserver.errors import InvalidArgument
-from paramserver.serving.bundled import Bundled
 from paramserver.worker.bundled.data import sources
 from paramserver.worker.bundled.data.checks import OnBadRows
 from paramserver.worker.bundled.data.dataset import Dataset, Images, dataset
+from paramserver.worker.bundled.training.card import Card
+from paramserver.worker.bundled.training.classifier import Classifier
 from paramserver.worker.bundled.training.config import TrainConfig
+from paramserver.worker.bundled.training.mlp import Mlp
 
 PIXELS = np.random.default_rng(3).integers(0, 256, (20, 8, 8), np.uint8)
 LABELS = np.arange(20) % 10
@@ -169,7 +171,8 @@ def test_npz_splits_may_be_in_separate_files(tmp_path: Path) -> None:
 
 def test_serving_expects_the_pixel_range_of_the_files(tmp_path: Path) -> None:
     np.savez(tmp_path / "a.npz", x_train=PIXELS / 255, y_train=LABELS, x_test=PIXELS / 255, y_test=LABELS)
-    served = Bundled(str(tmp_path), 10)._images((PIXELS / 255).tolist())
+    card = Card.of(load(tmp_path), "mlp", ())
+    served = Classifier(card, Mlp((64, 10)).initial(1)).normalized(PIXELS / 255, card.pixel_range)
     np.testing.assert_allclose(served, load(tmp_path).held_out_images(), atol=1e-5)
 
 
