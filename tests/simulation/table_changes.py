@@ -20,7 +20,7 @@ from paramserver.numerics.optimizers import sgd
 from paramserver.numerics.tables.keys import distinct
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.tables.spec import Member, TableSpec
-from paramserver.worker.checkpoint.change import Change, Plan, declared
+from paramserver.worker.checkpoint.change import Change, Revision, declared
 from paramserver.worker.checkpoint.change_copy import apply_change
 from paramserver.worker.checkpoint.save import Saver
 from paramserver.worker.cluster.catalogue import Catalogue
@@ -69,10 +69,10 @@ class Editor(SimulatedChanger):
             if kind == "change":
                 new = f"{source.choice('amz')}{counts['change']}"
                 asked = replace(spec_of({*rows, new} - {name}), ranks=1 + (model.spec.ranks % 3))
-                plan = Plan(model.spec, asked, declared(Change({name: new}, name=new, ranks=asked.ranks)))
+                revision = Revision(model.spec, asked, declared(Change({name: new}, name=new, ranks=asked.ranks)))
                 try:
                     new_saver = partial(Saver, **parts, catalogue=catalogue, replicas=None)
-                    await apply_change(editor, new_saver, model, plan, {}, {}, asyncio.to_thread)
+                    await apply_change(editor, new_saver, model, revision, {}, {}, asyncio.to_thread)
                 except (FailedPrecondition, NotFound):
                     counts["changes failed"] += 1
                 before, model = model, await catalogue.describe("edited")

@@ -191,13 +191,13 @@ def _repeats(found: ModelSpec, change: Declared) -> bool:
     return bool(_UNNAMED_RESIZE.fullmatch(change.name)) and _identity(change) in had
 
 
-def planned(found: ModelSpec, asked: ModelSpec, changes: Sequence[Declared]) -> Plan | None:
-    """Return the plan that gives the script its model, or None if no change is due. Raises InvalidArgument."""
+def revision_for(found: ModelSpec, asked: ModelSpec, changes: Sequence[Declared]) -> Revision | None:
+    """Return the revision that gives the script its model, or None if no change is due. Raises InvalidArgument."""
     if not changes:
         # Without a change, only the way in which tables share storage may differ.
         with contextlib.suppress(InvalidArgument):
-            if found.tables and differs(found, asked) and not any((plan := Plan(found, asked, ())).entry[2:]):
-                return plan
+            if found.tables and differs(found, asked) and not any((revision := Revision(found, asked, ())).entry[2:]):
+                return revision
         return None
     if sizes := [one.ranks for one in pending(found, changes) if isinstance(one, _Resize)]:
         if found.mode not in _RESIZABLE:
@@ -213,7 +213,7 @@ def planned(found: ModelSpec, asked: ModelSpec, changes: Sequence[Declared]) -> 
         or any(is_unnamed(one) and one.name in shared for one in found.tables)
         or any(one.name or (any(one) and found.history is not None) for one in pending(found, changes))
     )
-    return Plan(found, asked, changes) if due and _comparable(resized, asked) else None
+    return Revision(found, asked, changes) if due and _comparable(resized, asked) else None
 
 
 def warn_not_reset(model: str, names: Collection[str]) -> None:
@@ -236,7 +236,7 @@ def _reverts(setting: str, earlier: str) -> bool:
     return bool(new and old and new.group(1, 3) == old.group(1, 3) and old[4] in (None, new[2]))
 
 
-class Plan:
+class Revision:
     """The new spec, and the source of each of its tables and tensors. The constructor raises InvalidArgument.
 
     Attributes:
@@ -284,7 +284,7 @@ class Plan:
 
     @property
     def edits(self) -> bool:
-        """Whether the plan changes more than the number of ranks."""
+        """Whether the revision changes more than the number of ranks."""
         return any(self.entry[2:-1]) or any(not one.startswith("ranks=") for one in self.entry.settings)
 
     def _check_names(self, change: Declared, earlier: Sequence[Declared], later: Sequence[Declared]) -> None:

@@ -1,4 +1,4 @@
-"""Carries out the plan of a change, or divides a model's tables again (T9 whole-changes).
+"""Carries out the revision of a change, or divides a model's tables again (T9 whole-changes).
 
 The client reads the model as a save does, rearranges the result, and loads it as the model's next generation.
 """
@@ -31,7 +31,7 @@ from paramserver.wire.known_files import FILES_KEY
 from paramserver.wire.offsets import OFFSETS_KEY
 from paramserver.wire.records import POSITION_KEY
 from paramserver.worker.checkpoint import resize
-from paramserver.worker.checkpoint.change import Plan, warn_not_reset
+from paramserver.worker.checkpoint.change import Revision, warn_not_reset
 from paramserver.worker.checkpoint.contents import Checkpoint, check_new_weights, padded, per_tensor_in
 from paramserver.worker.checkpoint.load import Loader
 from paramserver.worker.checkpoint.save import Saver
@@ -49,19 +49,19 @@ from paramserver.worker.tables.loading import RowLoader, pages_of
 log = logging.getLogger("paramserver")
 
 
-def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
+def _rearranged(revision: Revision, saved: Checkpoint, initial: Any) -> Checkpoint:
     """Return the changed checkpoint. `initial` has the values of new and reset tensors."""
-    if plan.resets_offsets:
+    if revision.resets_offsets:
         saved = _without_offsets(saved)
-    if saved.spec.mode.asynchronous and plan.sets_ranks:
-        if plan.spec.ranks != saved.spec.ranks:
-            saved = resize.asynchronous(saved, plan.spec.ranks)
-        if not plan.edits:
-            return _only_resized(plan, saved)
-    resized = plan.spec.ranks != saved.spec.ranks
-    same_blocks = (plan.spec.tensors, plan.spec.block_bytes) == (saved.spec.tensors, saved.spec.block_bytes)
+    if saved.spec.mode.asynchronous and revision.sets_ranks:
+        if revision.spec.ranks != saved.spec.ranks:
+            saved = resize.asynchronous(saved, revision.spec.ranks)
+        if not revision.edits:
+            return _only_resized(revision, saved)
+    resized = revision.spec.ranks != saved.spec.ranks
+    same_blocks = (revision.spec.tensors, revision.spec.block_bytes) == (saved.spec.tensors, saved.spec.block_bytes)
     # The old number of workers may no longer be available, so the new workers finish a partly applied step.
-    if saved.unfinished is not None and not (resized and same_blocks and not plan.entry.reset):
+    if saved.unfinished is not None and not (resized and same_blocks and not revision.entry.reset):
         cause = f"model {saved.spec.name!r} was stopped in the middle of a step"
         raise FailedPrecondition(cause, "run the previous script for one more step, and then change the model")
     old, rows = Layout(saved.spec), saved.scalar_rows()
@@ -69,24 +69,26 @@ def _rearranged(plan: Plan, saved: Checkpoint, initial: Any) -> Checkpoint:
     saved = replace(saved, records=tuple(one for one in saved.records if one.key != APPLIED_KEY))
     # A worker may have died during an asynchronous push. That push counts as complete, so no value gets it twice.
     ticks = tuple(map(max, zip(*(clocks.in_scalars(saved.spec, one) for one in rows), *saved.part_clocks, strict=True)))
-    step, tables = sum(ticks) or saved.step, tuple(_table(plan, table, saved) for table in plan.spec.tables)
-    spec = replace(plan.spec, tables=tuple(table.spec for table in tables))
-    if plan.recorded:
-        spec = replace(spec, history=(*(spec.history or ()), plan.entry._replace(step=step)))
+    step, tables = sum(ticks) or saved.step, tuple(_table(revision, table, saved) for table in revision.spec.tables)
+    spec = replace(revision.spec, tables=tuple(table.spec for table in tables))
+    if revision.recorded:
+        spec = replace(spec, history=(*(spec.history or ()), revision.entry._replace(step=step)))
     new, values = Layout(spec), initial() if callable(initial) else initial
     if isinstance(values, dict):
-        values = with_host_arrays({name: values[name] for name in values if name not in plan.kept}, "initial", depth=1)
+        values = with_host_arrays(
+            {name: values[name] for name in values if name not in revision.kept}, "initial", depth=1
+        )
     flats = [np.zeros(new.elements, FLOAT) for _ in range(1 + len(saved.slots))]
     before = {one.name: old.tensor_slice(at) for at, one in enumerate(saved.spec.tensors)}
     for at, one in enumerate(spec.tensors):
-        if one.name in plan.kept:
+        if one.name in revision.kept:
             for flat, source in zip(flats, (saved.weights, *saved.slots), strict=True):
                 flat[new.tensor_slice(at)] = source[before[one.name]]
         elif one.name in values and (array := array_of(one.name, values[one.name])).shape == one.shape:
             flats[0][new.tensor_slice(at)] = array.reshape(-1)
         else:
             raise InvalidArgument(f"initial: expected values of shape {one.shape} for tensor {one.name!r}")
-    scalars = rows if saved.unfinished else _scalars(plan, old, rows, new, ticks)
+    scalars = rows if saved.unfinished else _scalars(revision, old, rows, new, ticks)
     return replace(
         saved,
         spec=spec,
@@ -127,9 +129,9 @@ def _rescaled_rates(saved: Checkpoint, spec: ModelSpec) -> tuple[tuple[int, floa
     return tuple((step, float32(rate * new / old)) for step, rate in saved.rates)
 
 
-def _only_resized(plan: Plan, saved: Checkpoint) -> Checkpoint:
+def _only_resized(revision: Revision, saved: Checkpoint) -> Checkpoint:
     """Record the change of a resized checkpoint. Its blocks and parts stay as they are, so half a batch can remain."""
-    history = (*(saved.spec.history or ()), plan.entry._replace(step=saved.step))
+    history = (*(saved.spec.history or ()), revision.entry._replace(step=saved.step))
     return replace(saved, spec=replace(saved.spec, tables=tuple(one.spec for one in saved.tables), history=history))
 
 
@@ -141,12 +143,12 @@ def _check_batches_are_complete(saved: Checkpoint) -> None:
 
 
 def _scalars(
-    plan: Plan, old: Layout, rows: Sequence[tuple[float, ...]], new: Layout, ticks: clocks.Clocks
+    revision: Revision, old: Layout, rows: Sequence[tuple[float, ...]], new: Layout, ticks: clocks.Clocks
 ) -> list[tuple[float, ...]]:
     """Return the scalars of the new blocks. A tensor that is not kept starts with those of a new model."""
     kept: dict[str, tuple[float, ...]] = {}
     for block, row in enumerate(rows):
-        kept |= {name: own for name, own in _by_name(old, block, row).items() if name in plan.kept}
+        kept |= {name: own for name, own in _by_name(old, block, row).items() if name in revision.kept}
     made = []
     for block in range(new.blocks):
         first = first_scalars(new, block)
@@ -171,8 +173,8 @@ def _by_name(layout: Layout, block: int, row: tuple[float, ...]) -> dict[str, tu
     return dict(zip(names, scalars_by_tensor(layout, block, scalars), strict=True))
 
 
-def _table(plan: Plan, spec: TableSpec, saved: Checkpoint) -> SavedTable:
-    sources = [plan.sources.get(one.name, "") for one in spec.separate]
+def _table(revision: Revision, spec: TableSpec, saved: Checkpoint) -> SavedTable:
+    sources = [revision.sources.get(one.name, "") for one in spec.separate]
     leaves = {
         one.spec.name: replace(one, trained_with=one.spec.optimizer)
         for table in saved.tables
@@ -198,9 +200,9 @@ def _table(plan: Plan, spec: TableSpec, saved: Checkpoint) -> SavedTable:
     return table
 
 
-def _added_rows(plan: Plan, table: SavedTable, given: Any) -> Iterator[Page]:
+def _added_rows(revision: Revision, table: SavedTable, given: Any) -> Iterator[Page]:
     """Yield those of a stored table's initial rows that belong to new tables."""
-    added = np.array([one.name not in plan.sources for one in table.spec.separate])
+    added = np.array([one.name not in revision.sources for one in table.spec.separate])
     for page in pages_of(table.spec, given) if added.any() else ():
         own = added[member_numbers(page.hashes) * table.spec.shared]
         yield Page(page.hashes[own], page.steps[own] + table.updates, page.values[own], updates=table.updates)
@@ -286,7 +288,7 @@ async def apply_change(
     editor: RowEditor,
     new_saver: Callable[[], Saver],
     found: Description,
-    plan: Plan,
+    revision: Revision,
     initial: Any,
     rows: Mapping[str, Any],
     aside: RunInThread,
@@ -295,21 +297,21 @@ async def apply_change(
 
     `aside` runs the code that reads `initial` and `rows`.
     """
-    name, stopped = found.spec.name, await _read(editor, new_saver, found, plan.stored)
-    changed = await aside(partial(_rearranged, plan, stopped.saved, initial))
-    await aside(partial(check_new_weights, changed, plan.kept))
+    name, stopped = found.spec.name, await _read(editor, new_saver, found, revision.stored)
+    changed = await aside(partial(_rearranged, revision, stopped.saved, initial))
+    await aside(partial(check_new_weights, changed, revision.kept))
     if changed.spec.ranks != found.spec.ranks:  # The new ranks repeat the collective calls that began their epoch.
         await delete_constants(editor.catalogue, name, new_saver().lowest_version, force=True, kinds=[EPOCHS])
     added = {
-        one.spec.name: partial(_added_rows, plan, one, rows[one.spec.name])
+        one.spec.name: partial(_added_rows, revision, one, rows[one.spec.name])
         for one in changed.tables
         if one.spec.name in rows
     }
     added_rows = RowLoader(editor.network, editor.cluster, editor.routes, aside, added, changed.part_clocks)
     model = await _replace(editor, stopped, changed, added_rows)
-    if plan.recorded:
-        log.warning("model %r changed at %s", name, plan.entry._replace(step=changed.step))
-    warn_not_reset(name, plan.spared)
+    if revision.recorded:
+        log.warning("model %r changed at %s", name, revision.entry._replace(step=changed.step))
+    warn_not_reset(name, revision.spared)
     return model
 
 

@@ -12,7 +12,7 @@ from paramserver.common.names import NAME_CHARACTERS_MAX
 from paramserver.errors import FailedPrecondition, NotFound
 from paramserver.model.history import Declared
 from paramserver.model.spec import ModelSpec
-from paramserver.worker.checkpoint.change import Plan, planned, warn_not_reset
+from paramserver.worker.checkpoint.change import Revision, revision_for, warn_not_reset
 from paramserver.worker.checkpoint.change_copy import apply_change
 from paramserver.worker.checkpoint.load import GIVE_UP_TIMEOUT_S
 from paramserver.worker.checkpoint.save import Saver
@@ -45,7 +45,7 @@ class ModelChanger:
             if (due := await self._due(asked)) is None:
                 self.state, found = "", await create()
                 # A script with other changes may have created the model in the meantime.
-                if not self.changes or planned(found.spec, asked, self.changes) is None:
+                if not self.changes or revision_for(found.spec, asked, self.changes) is None:
                     break
                 continue
             self.state = "another worker must apply the change: one with `initial`, such as rank 0, and the same script"
@@ -61,23 +61,25 @@ class ModelChanger:
             warn_not_reset(asked.name, {*removed, *(name for one in self.changes for name in one.fresh)})
         return found
 
-    async def _due(self, asked: ModelSpec) -> tuple[Description, Plan] | None:
+    async def _due(self, asked: ModelSpec) -> tuple[Description, Revision] | None:
         try:
             found = await self.editor.catalogue.describe(asked.name) if self.changes or asked.tables else None
         except NotFound:
             return None
-        if found is None or not found.open or (plan := planned(found.spec, asked, self.changes)) is None:
+        if found is None or not found.open or (revision := revision_for(found.spec, asked, self.changes)) is None:
             return None
         if self.trains(found):
             raise FailedPrecondition(
                 f"model {asked.name!r} cannot change while this client trains it", "close it first"
             )
-        return found, plan
+        return found, revision
 
-    async def _applied(self, found: Description, plan: Plan, initial: Initial, rows: InitialRows, turn: Claim) -> bool:
+    async def _applied(
+        self, found: Description, revision: Revision, initial: Initial, rows: InitialRows, turn: Claim
+    ) -> bool:
         self.state = "the change copies the model once its old workers have stopped; a large model needs more time"
         try:
-            await apply_change(self.editor, self.new_saver, found, plan, initial, rows, self.aside)
+            await apply_change(self.editor, self.new_saver, found, revision, initial, rows, self.aside)
         except (FailedPrecondition, NotFound) as error:
             # A save may be running, or a worker was killed during its change. After an outage, two workers may try.
             busy = error.condition in BUSY or turn.lost
