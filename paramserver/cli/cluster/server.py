@@ -147,7 +147,7 @@ TUNING = _section(
     _bytes("--snapshot-log-bytes-min", "minimum log growth between snapshots", 0),
     _bytes("--snapshot-log-bytes-max", "log growth that forces a snapshot, but at least three times the state; "
            "with a value below the default, at least the state"),
-    _count("--window-blocks", "maximum blocks being summed at once, per model and group"),
+    _count("--window-blocks", "blocks within which a push must begin to be summed, per model and group"),
     _bytes("--window-bytes", "maximum gradient data in incomplete sums"),
     _bytes("--uncommitted-bytes-max", "maximum uncommitted log per group"),
     _bytes("--stream-window-bytes", "flow-control window of each stream"),
