@@ -22,6 +22,7 @@ SESSION = "PARAMSERVER_SESSION"
 NO_SPAWN = "remove mp.spawn, call its function with int(os.environ['RANK']), and use `paramserver launch -n N`"
 LAUNCH = "PARAMSERVER_LAUNCH"
 """Identifies one run of `paramserver launch`. It is equal for all ranks, and stays the same when a rank restarts."""
+RESTARTS = "TORCHELASTIC_RESTART_COUNT"
 STORAGE = "PARAMSERVER_STORAGE"
 """The directory or URL in which new runs keep their versions, and which readers of runs may open."""
 MEMORY = "PARAMSERVER_MEMORY"
@@ -115,6 +116,11 @@ def launched_rank(environment: Mapping[str, str] = os.environ) -> int | None:
 def launched_session(environment: Mapping[str, str] = os.environ) -> Path | None:
     """Return the session file that the launcher gave this process, or None if it has no launcher."""
     return Path(environment[SESSION]) if environment.get(LAUNCH) and environment.get(SESSION) else None
+
+
+def job_of_process(environment: Mapping[str, str] = os.environ) -> tuple[str, bool]:
+    """Return the identity of this process's launch, or "", and whether a launcher such as torchrun has restarted it."""
+    return environment.get(LAUNCH, ""), environment.get(RESTARTS, "0") != "0"
 
 
 def forbid_restart(cause: str) -> None:

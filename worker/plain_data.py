@@ -18,7 +18,7 @@ import numpy as np
 
 from paramserver.errors import InvalidArgument
 from paramserver.worker.device.arrays import check_plain
-from paramserver.worker.device.caller import copy_to_host, is_cupy
+from paramserver.worker.device.caller import copy_to_gpu, copy_to_host, is_cupy
 
 SUPPORTED = "None, numbers, strings, bytes, lists, tuples, sets, dictionaries, NumPy arrays and dense PyTorch tensors"
 _LENGTH = struct.Struct("<I")
@@ -34,7 +34,7 @@ def dumps(value: Any, name: str, limit: int, *, devices: bool = False, cupy: boo
     Args:
         name: The name of the value in error messages.
         limit: The maximum size in bytes.
-        devices: Also store the device of each tensor that is not on the CPU.
+        devices: Also store the device of each tensor that is not on the CPU, and accept CuPy arrays.
         cupy: Accept CuPy arrays, which are loaded as NumPy arrays.
 
     Raises:
@@ -50,7 +50,8 @@ def loads(data: bytes, place: Callable[[str], str] | None = None) -> Any:
     """Return the value that `dumps` serialized. Raises InvalidArgument if the data is malformed.
 
     Args:
-        place: Maps a tensor's stored device to the device to load it on. If None, all tensors stay on the CPU.
+        place: Maps a tensor's stored device to the device to load it on. If None, all tensors stay on the CPU,
+            and CuPy arrays are loaded as NumPy arrays.
     """
     try:
         end = _LENGTH.size + _LENGTH.unpack_from(data)[0]
@@ -115,6 +116,8 @@ class _Writer:
             self.blobs.append(flat.view(torch.uint8).numpy().tobytes())
             device = [str(value.device)] if self._devices and value.device.type != "cpu" else []
             return ["tensor", place, str(value.dtype).removeprefix("torch."), list(value.shape), *device]
+        if self._devices and is_cupy(value):
+            return [*self._binary(copy_to_host(value, path), path), "cupy"]
         if self._cupy and is_cupy(value):
             value = copy_to_host(value, path)
         if hasattr(value, "__array__") and not is_cupy(value) and (array := np.asarray(value)).dtype.kind in "biufc":
@@ -147,4 +150,6 @@ def _decoded(item: Any, blobs: memoryview, place: Callable[[str], str] | None) -
         tensor = torch.frombuffer(raw, dtype=kind) if size else torch.empty(0, dtype=kind, device="cpu")
         return tensor.reshape(shape).to(place(*device) if device and place else "cpu")
     array = np.frombuffer(raw, np.dtype(dtype)).reshape(shape)
+    if device and place:
+        return copy_to_gpu(array)
     return array[()] if tag == "scalar" else array

@@ -23,7 +23,7 @@ from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.server.shard.machine.rank_values import RECORDS_KEPT
 from paramserver.server.shard.machine.tables.shard import TableShard
 from paramserver.wire.block_runs import runs_of
-from paramserver.wire.records import RUN_KEY
+from paramserver.wire.records import UNSAVED_KEYS
 from paramserver.worker.checkpoint.contents import Checkpoint, PartialStep, initial_rows, padded, per_tensor_in
 from paramserver.worker.checkpoint.save import needed_rates
 from paramserver.worker.checkpoint.tables import spooled
@@ -54,7 +54,7 @@ class RescuedModel:
             for one in shards
             for key, ranks in one.values.tracked.items()
             for own in ranks.values()
-            if key != RUN_KEY
+            if key not in UNSAVED_KEYS
         ]
 
     def problem_at(self, limit: Limit) -> str:

@@ -18,10 +18,12 @@ POSITION_KEY = "position"
 """The key of the records that hold a rank's position in its stream."""
 TRACKED_KEY = "tracked"
 """The key of the state from `track()`. When a model with N ranks gets another number, the key becomes `tracked/N`."""
+LOOP_KEY = "loop"
+"""The key of the records that tell whether a rank has left its training loop."""
 RUN_KEY = "run"
-"""The key of the records that identify a training run. A user who loads a checkpoint intends to continue it in another
-run, so checkpoints omit these records.
-"""
+"""The key of the records that identify a training run."""
+UNSAVED_KEYS = (LOOP_KEY, RUN_KEY)
+"""A user who loads a checkpoint intends to continue it in another run, so checkpoints omit these records."""
 
 
 @dataclass(frozen=True, slots=True)

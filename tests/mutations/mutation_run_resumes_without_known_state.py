@@ -10,7 +10,7 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    from paramserver.worker.adapters.pytorch.resume import missing
+    from paramserver.worker.tracking import missing
 
     report = missing.report
     monkeypatch.setattr(missing, "report", lambda cause, remedy, exact: report(cause, remedy, exact=False))

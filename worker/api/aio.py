@@ -38,6 +38,7 @@ from paramserver.worker.api.model.handover import Handover as BlockingHandover
 from paramserver.worker.api.model.model import Model as BlockingModel
 from paramserver.worker.api.model.model import components
 from paramserver.worker.api.model.totals import Totals, start_totals
+from paramserver.worker.api.model.tracking import Tracker
 from paramserver.worker.api.streams.loop import AsyncBatches, Batch, StreamLoop
 from paramserver.worker.api.streams.source import Source
 from paramserver.worker.checkpoint.change import Change
@@ -406,6 +407,14 @@ class Model:
         """The position of a push that is not complete, as in [`paramserver.Model.pending_position`][]."""
         return self._model.pending_position
 
+    async def track(self, *, exact_resume: bool = True, **objects: Any) -> None:
+        """Store the script's own state with each step, and restore it in place if this worker was restarted.
+
+        It takes the same arguments and raises the same errors as [`paramserver.Model.track`][].
+        """
+        tracker = Tracker(self._handle, self._pulls, self._steps, objects, exact_resume)
+        tracker.start(await settled(tracker.find()))
+
     def steps(self, until: int) -> Iterator[int]:
         """Iterate over the remaining steps with an ordinary `for`.
 
@@ -707,6 +716,8 @@ class Model:
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.save`][].
         """
+        if (storing := self._steps.storing) is not None:
+            await _in_thread(lambda: storing.result(timeout))
         return await settled(self._handle.save(path, step, timeout, progress, weights_only))
 
     async def close(self, *, release: bool = True) -> None:

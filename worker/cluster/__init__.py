@@ -6,5 +6,5 @@
 - `rank_lease` holds a worker's rank, and `rank_values` gathers and stores small per-rank values.
 - `locks` implements locks and barriers.
 - `fragments` and `companions` find the internal models that belong to a name.
-- `awaited_ranks` identifies stragglers for messages, and `file_limit` checks the limit on open files.
+- `awaited_ranks` identifies stragglers and whether they live, and `file_limit` checks the limit on open files.
 """

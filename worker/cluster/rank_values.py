@@ -12,7 +12,7 @@ from paramserver.common.errors import Reason, Refusal
 from paramserver.common.listing import listed
 from paramserver.model.spec import Mode
 from paramserver.v1 import paramserver_pb2 as pb
-from paramserver.wire.records import RUN_KEY, Record
+from paramserver.wire.records import UNSAVED_KEYS, Record
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.leader_calls import LeaderCalls
@@ -74,7 +74,8 @@ class RankValueCalls:
     async def all(self, steps: tuple[int, ...]) -> tuple[Record, ...]:
         """Return the newest record of every key and rank. The records of rank `r` are read as of step `steps[r]`."""
         _, index = await self.get(max(steps))
-        found = [(await self.get(steps[one.rank], one.key, one.rank))[0] for one in index if one.key != RUN_KEY]
+        saved = (one for one in index if one.key not in UNSAVED_KEYS)
+        found = [(await self.get(steps[one.rank], one.key, one.rank))[0] for one in saved]
         return tuple(record for record in found if record is not None)
 
     async def _as_rank(self, lease: RankLease | None, method: Method, request: Any, command: Any) -> Any:

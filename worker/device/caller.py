@@ -110,6 +110,21 @@ def copy_to_host(array: Any, what: str) -> npt.NDArray[Any]:
     return host
 
 
+def copy_to_gpu(values: npt.NDArray[Any]) -> Any:
+    """Return a CuPy copy of a host array, on the current GPU. Raises DeviceFailed."""
+    import cupy
+
+    with guarded("copying a stored array to the GPU"):
+        return cupy.array(values)
+
+
+def overwrite_cupy(array: Any, values: Any) -> None:
+    """Copy a NumPy or CuPy array into a CuPy array, after the work that the caller has queued. Raises DeviceFailed."""
+    values = on_host_if_cupy(values, "a stored array")
+    with guarded("copying a stored array to the GPU"), on_gpu(array.device):
+        array[...] = copy_to_gpu(values)
+
+
 def on_host_if_cupy(value: Any, what: str) -> Any:
     """Return the `copy_to_host` of a CuPy array, and any other value unchanged."""
     return copy_to_host(value, what) if is_cupy(value) else value

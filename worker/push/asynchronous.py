@@ -14,10 +14,10 @@ least 7 pushes of every rank.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Coroutine, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import cast
+from typing import Any, TypeVar, cast
 
 from paramserver.common.listing import listed
 from paramserver.errors import ProtocolError, StepPassed
@@ -28,6 +28,7 @@ from paramserver.numerics.tables.keys import Hashes
 from paramserver.wire.frames import PushKind
 from paramserver.wire.previous_release import BUNDLE_BLOCKS_MAX, BUNDLE_BYTES_MAX
 from paramserver.wire.runs import Reply
+from paramserver.worker.cluster.awaited_ranks import Stragglers
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.pull.puller import PulledBlock, PullTarget
 from paramserver.worker.pull.recent import Arrived, mark
@@ -43,6 +44,8 @@ from paramserver.worker.tables.gradient import Payloads, RowGradient
 from paramserver.worker.tables.lookup import LookupResult
 from paramserver.worker.transport.retry import TIMEOUT_S_MAX, Budget
 from paramserver.worker.types.consistency import ANY, Consistency
+
+T = TypeVar("T")
 
 
 class AsyncShardPush(ShardPush):
@@ -152,15 +155,19 @@ class AsyncEngine(Engine):
         wanted[self._held().rank] = step
         return PullTarget(None, min_version, consistency, min_clocks=tuple(wanted))
 
+    def _read(self, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+        """Return a read that, in SSP, also waits for live stragglers."""
+        return self.with_peers(work) if self.model.spec.mode is Mode.SSP else work
+
     async def read_rows(self, hashes: Sequence[Hashes], want: PullTarget | None) -> LookupResult:
         self.check()
         flight, found = self.flight, None
         if want is None and flight is not None and self.in_flight and flight.control.rows is not None:
             # The servers hold the lookup until they have applied the push, so both take one round trip.
-            found = await self.reader.rows.read_ahead(
-                hashes, self._want(flight.step + 1), partial(self._until_over, flight)
+            found = await self._read(
+                self.reader.rows.read_ahead(hashes, self._want(flight.step + 1), partial(self._until_over, flight))
             )
-        return self.note_rows(found or await self.reader.rows.read(hashes, self.rows_target(want)))
+        return self.note_rows(found or await self._read(self.reader.rows.read(hashes, self.rows_target(want))))
 
     def rows_target(self, want: PullTarget | None) -> PullTarget:
         if want is None:
@@ -190,9 +197,9 @@ class AsyncEngine(Engine):
         self.check()
         self.reader.check_version(version)
         if self.flight is not None and self.in_flight and self.flight.control.rows is not None:
-            await self.wait(Budget(TIMEOUT_S_MAX, "push"))  # The pull's own timeout ends this wait.
+            await self._read(self.wait(Budget(TIMEOUT_S_MAX, "push")))  # The pull's own timeout ends this wait.
         want = replace(self._want(self.step, min_version or 0, consistency), newer_than=if_newer_than)
-        if (got := await self.reader.pull_current(tensors, want, blocks)) is None:
+        if (got := await self._read(self.reader.pull_current(tensors, want, blocks))) is None:
             return None
         self._note(got, with_weights=True)
         return tensors
@@ -205,11 +212,11 @@ class AsyncEngine(Engine):
     def _why_incomplete(self, flight: StepInFlight, waiting: list[int]) -> list[str]:
         return [f"step {flight.step} is not acknowledged in block{'s' * (len(waiting) > 1)} {ranges(waiting)}"]
 
-    async def _stragglers_now(self) -> Collection[int]:
+    async def _stragglers_now(self) -> Stragglers:
         if (least := clocks.floor(self.model.spec, self.step + self.in_flight)) <= 0:
-            return ()
+            return Stragglers((), self.step)
         now = clocks.lowest(one.clocks for one in (await self.reader.block_states()).values())
-        return [rank for rank, clock in enumerate(now) if clock < least and rank != self.rank]
+        return Stragglers([rank for rank, clock in enumerate(now) if clock < least and rank != self.rank], least - 1)
 
     def _stragglers(self) -> str:
         spec = self.model.spec

@@ -27,6 +27,7 @@ from paramserver.numerics.codecs import Codec
 from paramserver.numerics.norms import NO_NORM, SKIPPED
 from paramserver.numerics.types import Flat
 from paramserver.wire.runs import Reply
+from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.pull.destination import Delivery
 from paramserver.worker.tables.gradient import Payloads
 
@@ -70,6 +71,8 @@ class StepControl:
         self.selection = Selection()
         self.position: bytes | None = None
         """The encoded position that must be durable before any block is sent."""
+        self.record: Future[None] | None = None
+        """The call that stores the step's tracked state. It must finish before any block is sent."""
         self.delivery: Delivery | None = None
         """Copies the updated weights into the caller's `out`."""
         self._submitted = self._applied = False

@@ -43,7 +43,7 @@ class Deadlines:
             now_s = self._loop.time()
             wait.check_s = now_s + budget.pause_s
             wait.slow_s = now_s + self._awaited.first_s if names_ranks else math.inf
-            self._flight = flight
+            self._flight, budget.peers = flight, self._awaited
         with flight.lock:
             flight.waits.append(wait)
         if flight.is_paused and budget is not None:

@@ -16,9 +16,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Sequence
 from functools import cached_property, partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from paramserver.common import stop_notes
 from paramserver.errors import FailedPrecondition, Gone, OutcomeUnknown, ParameterServerError, TableFull
@@ -30,11 +30,12 @@ from paramserver.numerics.tables.keys import Hashes
 from paramserver.numerics.types import GradientCodec
 from paramserver.wire.frames import PushKind
 from paramserver.worker.cluster.any_rank import claim_any
-from paramserver.worker.cluster.awaited_ranks import AwaitedRanks, first_s
+from paramserver.worker.cluster.awaited_ranks import AwaitedRanks, Stragglers, first_s
 from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.cluster.rank_values import RankValueCalls
 from paramserver.worker.cluster.rate_changes import change_rate
+from paramserver.worker.concurrency.futures import settled
 from paramserver.worker.concurrency.tasks import first_of
 from paramserver.worker.environment import launched_session
 from paramserver.worker.pull.destination import Target
@@ -47,6 +48,7 @@ from paramserver.worker.push.control import StepControl
 from paramserver.worker.push.deadlines import Deadlines
 from paramserver.worker.push.error_feedback import ErrorFeedback
 from paramserver.worker.push.local_update import LocalCopy, ReturnedSum
+from paramserver.worker.push.loop_ends import LoopEnds
 from paramserver.worker.push.missing_weights import MissingWeights
 from paramserver.worker.push.positions import Positions
 from paramserver.worker.push.rank_streams import RankStreams
@@ -55,7 +57,7 @@ from paramserver.worker.push.step_in_flight import StepInFlight
 from paramserver.worker.reader import Reader
 from paramserver.worker.tables.gradient import Payloads, RowGradient
 from paramserver.worker.tables.lookup import LookupResult
-from paramserver.worker.transport.retry import Budget
+from paramserver.worker.transport.retry import BUDGET, Budget
 from paramserver.worker.types.consistency import ANY, LINEARIZABLE, Consistency
 
 T = TypeVar("T")
@@ -76,6 +78,9 @@ class Engine:
 
     _clocks: tuple[int, ...] = ()
     """In asynchronous training, the clock of each rank, as this handle last saw it."""
+    loop_ends: LoopEnds | None = None
+    oldest_version = 0
+    """A repeated step reads this version if the servers lack its own, as after loading a checkpoint."""
     _loop: asyncio.AbstractEventLoop
     deadlines: Deadlines
     """These two exist once the engine has a rank."""
@@ -117,12 +122,50 @@ class Engine:
 
     @cached_property
     def awaited(self) -> AwaitedRanks:
-        reader, delay_s = self.reader, first_s(self.rank, self.model.spec.ranks)
-        return AwaitedRanks(reader.network, lambda: reader.servers, self.model.model, delay_s, self._stragglers_now)
+        """The ranks for which the step in flight waits."""
+        return self._awaited_ranks(self.fail)
 
-    async def _stragglers_now(self) -> Collection[int]:
-        """Return the ranks that the step waits for, although no leader reports them."""
-        return ()
+    def _awaited_ranks(self, failed: Callable[[ParameterServerError], None]) -> AwaitedRanks:
+        spec = self.model.spec
+
+        async def check(ranks: Collection[int], step: int) -> None:
+            try:
+                if self.loop_ends is not None and spec.mode in (Mode.FIXED, Mode.SSP):
+                    needs_push = self.in_flight or spec.mode is Mode.SSP
+                    await self.loop_ends.check_peers(spec.name, ranks, step, needs_push=needs_push)
+            except FailedPrecondition as error:
+                stop_notes.write(launched_session(), str(error))
+                failed(error)
+
+        reader, delay_s = self.reader, first_s(self.rank, self.model.spec.ranks)
+        return AwaitedRanks(
+            reader.network, lambda: reader.servers, self.model, self.rank, delay_s, self._stragglers_now, check
+        )
+
+    async def _stragglers_now(self) -> Stragglers:
+        """Return the ranks that this rank waits for, although no leader reports them."""
+        return Stragglers((), self.step)
+
+    async def with_peers(self, work: Coroutine[Any, Any, T]) -> T:
+        """Run a call that may wait for other ranks. Its default timeout then waits for those that are alive."""
+        errors: list[ParameterServerError] = []
+
+        def failed(error: ParameterServerError) -> None:
+            errors.append(error)
+            limit.reschedule(0)
+
+        awaited = self._awaited_ranks(failed)
+        if (budget := BUDGET.get(None)) is not None:
+            budget.peers = awaited
+        timer = asyncio.get_running_loop().call_later(awaited.first_s, awaited.start)
+        try:
+            async with asyncio.timeout(None) as limit:
+                return await work
+        except TimeoutError as error:
+            raise errors[0] if errors else error from None
+        finally:
+            timer.cancel()
+            awaited.stop(False)
 
     @property
     def model(self) -> Description:
@@ -252,7 +295,8 @@ class Engine:
             self.positions.pending = position
         # The loop may have failed or closed the engine since `_check_next`, without seeing this step.
         is_unusual = self._failure is not None or self._is_closed or (self._is_elastic and self._is_passed(flight))
-        if is_unusual or (position and not flight.carries_position) or self.missing_weights.may_be_nearby(flight):
+        must_store = flight.control.record is not None or (position and not flight.carries_position)
+        if is_unusual or must_store or self.missing_weights.may_be_nearby(flight):
             self._loop.call_soon_threadsafe(self._spawn, flight, "preparation", self._prepare_and_submit)
         else:
             self.streams.submit(flight, here=here)
@@ -280,6 +324,8 @@ class Engine:
             return
         if self.missing_weights.may_be_nearby(flight):
             self.missing_weights.choose_nearby(flight)
+        if flight.control.record is not None:
+            await settled(flight.control.record)
         if flight.control.position is not None and not flight.carries_position:
             await self.positions.store(flight.step)
         self.streams.submit(flight)
@@ -350,7 +396,7 @@ class Engine:
             raise FailedPrecondition("no step returns its sums", "open the model with local_update=True")
         flight.local.when_returned = partial(self._loop.call_soon_threadsafe, returned.set)
         if not flight.local.has_returned:
-            await first_of(returned.wait(), self._until_over(flight))
+            await self.with_peers(first_of(returned.wait(), self._until_over(flight)))
         self.check()
         return flight.local.sums()
 
@@ -459,7 +505,7 @@ class Engine:
             return None
         if self._is_elastic and not self.in_flight:
             return await self._pull_own(tensors, blocks)
-        return await self.reader.pull_version(tensors, self.step, blocks)
+        return await self.reader.pull_version(tensors, max(self.step, self.oldest_version), blocks)
 
     async def pull_after(self, flight: StepInFlight, tensors: Arrived) -> None:
         """Pull the weights that resulted from a finished step."""
@@ -474,7 +520,7 @@ class Engine:
 
     def rows_target(self, want: PullTarget | None) -> PullTarget:
         """Return what `read_rows` requests while no step is in flight."""
-        return want or PullTarget(self.step)
+        return want or PullTarget(max(self.step, self.oldest_version))
 
     def note_rows(self, found: LookupResult) -> LookupResult:
         """Record the result of a lookup, and return it."""
@@ -490,7 +536,7 @@ class Engine:
         if flight is not None and self.in_flight and flight.control.rows is not None:
             await self._until_over(flight)
         self.check()
-        version = self.step
+        version = max(self.step, self.oldest_version)
         while True:
             try:
                 return await read(version)
@@ -534,7 +580,9 @@ class Engine:
         flight = self.flight
         if flight is None or flight.is_over:
             return self.reader.why()
-        if self._positions is not None and self._positions.storing:
+        if flight.control.record is not None and not flight.control.record.done():
+            parts = [f"the tracked state of step {flight.step} is not stored yet", *filter(None, [self.values.why()])]
+        elif self._positions is not None and self._positions.storing:
             parts = [f"the position of step {flight.step} is not stored yet", *filter(None, [self.values.why()])]
         else:
             some_unreachable = bool(self.reader.watchers.unreachable())

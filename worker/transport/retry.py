@@ -44,6 +44,8 @@ class DefaultTimeout(DefaultLimit):
 
 TIMEOUT_S = DefaultTimeout(30.0)
 """The default timeout of a call."""
+PEER_WAIT_S = 3600.0
+"""How long a call with a default timeout waits for a rank that holds its lease. This ends a job whose worker hangs."""
 TIMEOUT_S_MAX = 86_400.0
 """A longer timeout is rejected as a mistake. To wait longer, repeat the call in a loop."""
 CLOSE_TIMEOUT_S = 2.0
@@ -90,8 +92,15 @@ class Recovery(Protocol):
         """Query the servers in the background, at most once per interval."""
 
 
+class Peers(Protocol):
+    """What a client knows about the ranks for which a call waits."""
+
+    alive_s: float
+    """When one of them was last seen to hold its lease, or minus infinity."""
+
+
 class Budget:
-    """The deadline of one API call, on the monotonic clock. Progress renews a `DefaultTimeout`."""
+    """The deadline of one API call, on the monotonic clock. Progress and live peers renew a `DefaultTimeout`."""
 
     __slots__ = (
         "_began_s",
@@ -101,6 +110,7 @@ class Budget:
         "_progress_s",
         "advice",
         "groups",
+        "peers",
         "recovery",
         "renews",
         "timeout_s",
@@ -114,6 +124,7 @@ class Budget:
         self._clock = clock
         self.renews = isinstance(timeout_s, DefaultTimeout)
         self.recovery: Recovery | None = None
+        self.peers: Peers | None = None
         self.groups: Collection[int] | None = None
         """The groups whose recovery brings this call nearer to its end, or None if it may need any group."""
         self.advice = ""
@@ -128,6 +139,8 @@ class Budget:
             since_s = max(since_s, self.recovery.closed_s())
         if self.recovery is not None and self.renews:
             since_s = max(since_s, self.recovery.progress(self.groups)[0])
+        if self.peers is not None and self.renews:
+            since_s = max(since_s, min(self.peers.alive_s, since_s + PEER_WAIT_S - self.timeout_s))
         return since_s + self.timeout_s
 
     @property
@@ -184,6 +197,9 @@ class Budget:
         if self.recovery is not None and (diagnosis := self.recovery.diagnosis()) not in why:
             why = f"{why}; {diagnosis}" if why else diagnosis
         since = " of its last progress" * (self._deadline_s > self._began_s + self.timeout_s)
+        if self.peers is not None and self.renews and self.peers.alive_s > self._clock() - self.timeout_s:
+            cause = f"{self.what} has waited {PEER_WAIT_S:g} s for a rank that holds its lease"
+            return DeadlineExceeded(cause, "check whether that worker hangs, or pass a longer timeout", why=why)
         hint = f"{_hint(why)}; {self.advice}" if self.advice else _hint(why)
         return DeadlineExceeded(f"{self.what} was not done within {self.timeout_s:g} s{since}", hint, why=why)
 

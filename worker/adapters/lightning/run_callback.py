@@ -23,8 +23,6 @@ from paramserver.errors import InvalidArgument, SpecMismatch
 from paramserver.worker.adapters.lightning.progress import FitProgress
 from paramserver.worker.adapters.pytorch.resume import resizing
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState
-from paramserver.worker.adapters.pytorch.resume.nested import tensors_in
-from paramserver.worker.adapters.pytorch.resume.objects import State
 from paramserver.worker.adapters.pytorch.resume.random_state import random_state, set_random_state
 from paramserver.worker.adapters.pytorch.run.job.job import Job
 from paramserver.worker.adapters.pytorch.run.job.milestones import Request, check_storage
@@ -34,6 +32,8 @@ from paramserver.worker.adapters.pytorch.run.state import changes
 from paramserver.worker.adapters.pytorch.run.state.capture import blob_keys
 from paramserver.worker.adapters.pytorch.run.state.state import ACCEPT, check_resized
 from paramserver.worker.api.client.client import Client
+from paramserver.worker.tracking.nested import tensors_in
+from paramserver.worker.tracking.objects import State
 
 log = logging.getLogger("paramserver")
 

@@ -63,8 +63,11 @@ class Gathers:
                 "pass a different key= in each call",
             )
 
+        attempt = 0 if engine.loop_ends is None else engine.loop_ends.attempt_at(position)
+        name = f"{step}/{earlier}.{attempt}/{key}" if attempt else f"{step}/{earlier}/{key}"
+
         async def work() -> Gathered:
-            values = await engine.values.gather(engine.lease, position, f"{step}/{earlier}/{key}", data)
+            values = await engine.with_peers(engine.values.gather(engine.lease, position, name, data))
             self._gathers[call] += 1
             return Gathered({rank: plain_data.loads(one) for rank, one in values.items()})
 

@@ -1,4 +1,4 @@
-"""Runs a script's training loop, one step at a time, and calls the adapters' hooks in it."""
+"""Runs a script's training loop, one step at a time, calls the adapters' hooks in it, and stores how it ended."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from typing import Any, Protocol
 from paramserver.errors import FailedPrecondition, OutcomeUnknown, ParameterServerError
 from paramserver.worker.api.model.creation import start_over
 from paramserver.worker.api.model.handle import Handle
+from paramserver.worker.api.model.leaving import is_break, loop_frame
 from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.push.loop_ends import CLOSED, LEFT, RUNNING
 from paramserver.worker.push.positions import Position
 
 log = logging.getLogger("paramserver")
@@ -25,6 +27,8 @@ REPEATED = (
     "the loop over model %r has repeated %s %d %d times, because only a push advances it. To skip a batch, push zeros "
     "instead of using `continue`; with non_finite=NonFinite.SKIP, you can also push a gradient that is not finite"
 )
+ENDED = "nothing to train: this worker left the loop over model %r at step %d before it was restarted"
+NOT_MARKED = "a restarted worker may train on, because the end of the loop over model %r was not stored: %s"
 _NO_BATCH = contextlib.nullcontext()
 
 observers: list[Callable[[str, Any, int], None]] = []
@@ -49,6 +53,8 @@ def finished(name: str, step: int, until: int, servers: Iterable[str], unit: str
 def finish_pushes(models: Iterable[TrainingLoop], error: BaseException | None) -> None:
     """Wait for the pushes that the script has not waited for, unless it exits because of a failure.
 
+    A loop that the script has left early is then marked as closed (S31 ended-loops).
+
     Raises:
         OutcomeUnknown: One of them has failed or is unfinished, which the script would otherwise never learn.
     """
@@ -62,6 +68,7 @@ def finish_pushes(models: Iterable[TrainingLoop], error: BaseException | None) -
                 future._wait(max(0.001, deadline_s - time.monotonic()))
             problems.append(steps.unnoticed_problem())
             future._observed = True
+        steps.finish_loop(max(0.001, deadline_s - time.monotonic()))
     if cause := "; ".join(filter(None, problems)):
         raise OutcomeUnknown(cause, "call result() on the last push, or abandon it with close(release=False)")
 
@@ -96,6 +103,16 @@ class OpenStream(Protocol):
     def close(self) -> None: ...
 
 
+class TrackedState(Protocol):
+    """The state of `Model.track`, as the loops and pushes of its handle see it."""
+
+    storing: Future[None] | None
+
+    def begin(self, until: int | None) -> None: ...
+
+    def before_push(self) -> Future[None] | None: ...
+
+
 class TrainingLoop:
     """The loop over the steps of one handle. Its subclass `ModelSteps` pushes them."""
 
@@ -119,6 +136,23 @@ class TrainingLoop:
         """How an adapter makes the step of a skipped or empty batch, if it must make all steps itself."""
         self.adapter_position: Position = None
         """The position that an adapter was given for the step that it is making."""
+        self.tracker: TrackedState | None = None
+        self.has_looped = False
+        self._open_until: int | None = None
+        """The steps of the running loop. It stays open after a `break` if a variable holds its iterator."""
+        self._has_left = False
+        """Whether the script left its last loop early, and has not begun another one."""
+
+    @property
+    def has_adapter(self) -> bool:
+        hooks = self.between_steps, self.when_finished, self.before_stream, self.step_without_gradient, self.on_worker
+        return any(hook is not None for hook in hooks)
+
+    @property
+    def storing(self) -> Future[None] | None:
+        """The call that stores the tracked state, if it is still running. A checkpoint waits for it."""
+        future = None if self.tracker is None else self.tracker.storing
+        return None if future is None or future.done() else future
 
     @property
     def step(self) -> int:
@@ -176,14 +210,33 @@ class TrainingLoop:
         log.warning("%s", finished(self._handle.name, self.step, until, self._handle.reader.servers, unit))
 
     def until(self, until: int, unit: str, *, blocking: bool = True) -> Iterator[int]:
+        # An adapter that stores its own state repeats its last iteration, and with it the decision to stop.
+        is_marked = unit == "step" and self.between_steps is None and self.on_worker is None
+        is_marked, self.has_looped = is_marked and self._handle.loop_ends is not None, True
         if self.step >= until:
             self.warn_finished(until, unit)
+        elif is_marked and not self._enter(until):
+            return
+        loop = getattr(loop_frame(), "f_code", None)
+        self._open_until = until if is_marked else None
+        try:
+            yield from self._iterations(until, unit, blocking)
+        except GeneratorExit:
+            if is_marked and (frame := loop_frame()) and frame.f_code is loop and is_break(frame):
+                self._leave(until)
+            raise
+        finally:
+            self._open_until = None
+
+    def _iterations(self, until: int, unit: str, blocking: bool) -> Iterator[int]:
         last, repeats = None, 0
         while True:
             if self.between_steps is not None:
                 self.between_steps()
             elif blocking and (future := self.unobserved) is not None:
                 future.result()  # Otherwise the loop would compute the same step again.
+            if self.tracker is not None:
+                self.tracker.begin(until)
             if (step := self.step) >= until:
                 self.report("end", until)
                 self.settle()
@@ -195,6 +248,49 @@ class TrainingLoop:
             self.report("step")
             with self.iteration():
                 yield step
+
+    # --- a loop that ends early (S31 ended-loops)
+
+    def _enter(self, until: int) -> bool:
+        """Return whether a loop with steps left may run."""
+        ends = self._handle.loop_ends
+        assert ends is not None
+        has_ended, ends.has_ended = ends.has_ended, False
+        # With tracked state, the script repeats its last iteration, and decides again.
+        self._has_left = has_ended and self.tracker is None and until <= ends.own.until and not self.pushed
+        if self._has_left:
+            log.warning(ENDED, self._handle.name, self.step)
+        elif ends.own.state != RUNNING and ends.own.step >= self.step:
+            self._mark(state=RUNNING)
+        return not self._has_left
+
+    def _leave(self, until: int) -> None:
+        if self._handle.calls.own_process and not self._handle.closed and not self._handle.calls.closed:
+            self._has_left = True
+            self._wait_for_mark(self._mark(state=LEFT, step=max(self.step, self.pushed), until=until))
+
+    def finish_loop(self, timeout: float) -> None:
+        """Complete what the loop stores. Call this when the script closes the handle without a failure."""
+        if (storing := self.storing) is not None:
+            with contextlib.suppress(ParameterServerError):  # The next run then repeats the last iteration.
+                storing.result(timeout)
+        if self._open_until is not None:
+            self._leave(self._open_until)
+        if self._has_left:
+            self._has_left = False
+            self._wait_for_mark(self._mark(timeout, state=CLOSED))
+
+    def _mark(self, timeout: float | None = None, **changes: Any) -> Future[None]:
+        handle, ends = self._handle, self._handle.loop_ends
+        assert ends is not None
+        ends.own = ends.own._replace(**changes)
+        return handle.calls.start(ends.store(), timeout, f"end of the loop of {handle.name!r}", handle.why)
+
+    def _wait_for_mark(self, storing: Future[None]) -> None:
+        try:
+            storing.result()
+        except ParameterServerError as error:  # Python would ignore an error from a generator that it closes.
+            log.warning(NOT_MARKED, self._handle.name, error)
 
     def iteration(self) -> contextlib.AbstractContextManager[None]:
         return contextlib.nullcontext() if self.on_worker is None else self.on_worker.iteration()

@@ -23,6 +23,7 @@ from paramserver.worker.api.model.rounds import ModelRounds
 from paramserver.worker.api.model.steps import ModelSteps
 from paramserver.worker.api.model.tables import Tables
 from paramserver.worker.api.model.totals import Totals, start_totals
+from paramserver.worker.api.model.tracking import Tracker
 from paramserver.worker.api.streams.loop import Batch, StreamLoop, blocking
 from paramserver.worker.api.streams.source import Source
 from paramserver.worker.checkpoint.save import SAVE_TIMEOUT_S, Saved
@@ -321,12 +322,45 @@ class Model:
         """
         return self._steps.skipped
 
+    def track(self, *, exact_resume: bool = True, **objects: Any) -> None:
+        """Store the script's own state with each step, and restore it in place if this worker was restarted.
+
+        Call this once, before `pull`. Then push once per iteration of a loop over `steps` or `stream`. The global
+        random number generators of Python and NumPy are always included.
+
+        A restarted worker may repeat its last iteration, in which case this call decreases `step` by one. The servers
+        do not apply that push again, and `gather` returns the stored values.
+
+        Args:
+            exact_resume: Whether to raise an error if the model lacks the stored state of an object. Otherwise, that
+                object keeps its initial value.
+            **objects: NumPy or CuPy arrays, random number generators of NumPy or Python, dicts, lists, namespaces,
+                objects with `state_dict()` and `load_state_dict()`, or objects whose attributes hold such values.
+
+        Raises:
+            InvalidArgument: An object cannot be restored in place, such as a number, or the state is too large.
+            FailedPrecondition: The handle has no rank or has begun training, or the stored state does not match.
+            DeadlineExceeded: The call timed out.
+
+        Examples:
+            ```python
+            rng, progress = np.random.default_rng(model.rank), {"best": math.inf}
+            model.track(rng=rng, progress=progress)
+            weights = model.pull()
+            ```
+        """
+        tracker = Tracker(self._handle, self._pulls, self._steps, objects, exact_resume)
+        tracker.start(self._calls.result(tracker.find()))
+
     def steps(self, until: int) -> Iterator[int]:
         """Iterate over the remaining steps, for a loop that pushes each of them.
 
         Only a push advances the step, so push zeros to skip a batch. If you have not waited for a push, the next
         iteration does, and raises its error. The `paramserver` logger warns if no step remains or a step keeps
         repeating.
+
+        After a `break`, a restarted worker does not train on, but a new run of the script does. All ranks must leave
+        the loop at the same step, or else the next push of the others raises `FailedPrecondition`.
 
         Args:
             until: The total number of steps, including those of earlier runs.
@@ -583,7 +617,7 @@ class Model:
         Every rank must make the same call between the same two steps, and every rank receives the same list. A
         restarted rank that repeats the call receives the stored list. A rank may fail before sending its value, and
         resume further on in the script without making this call. The list then lacks that rank's value.
-        `DistributedOptimizer.track` prevents this.
+        `track` prevents this.
 
         Args:
             value: At most 64 KiB of numbers, strings, lists, dictionaries, NumPy arrays or PyTorch tensors. CuPy
@@ -744,6 +778,8 @@ class Model:
         It takes the same arguments and raises the same errors as [`Client.save`][paramserver.Client.save].
         """
         self._steps.settle(step)
+        if (storing := self._steps.storing) is not None:
+            storing.result(timeout)
         return self._calls.result(self._handle.save(path, step, timeout, progress, weights_only))
 
     def close(self, *, release: bool = True) -> None:

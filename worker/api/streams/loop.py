@@ -300,6 +300,8 @@ class StreamLoop:
     def _between_steps(self) -> None:
         if self._steps.between_steps is not None:
             self._steps.between_steps()
+        if self._steps.tracker is not None:
+            self._steps.tracker.begin(None)
 
     def _read_next(self, wait_s: float) -> Future[Chunk]:
         return self._read(self._reader.next(wait_s, follow=self._follow))

@@ -26,9 +26,9 @@ from paramserver.worker.bundled.data.checks import BAD_ROWS, OnBadRows
 from paramserver.worker.bundled.data.dataset import Dataset
 from paramserver.worker.bundled.training.mixed import Mixed
 from paramserver.worker.bundled.training.network import NETWORKS, NeuralNetwork, build
-from paramserver.worker.transport.retry import TIMEOUT_S, DefaultLimit
+from paramserver.worker.transport.retry import PEER_WAIT_S, TIMEOUT_S, DefaultLimit
 
-PATIENCE_S = DefaultLimit(3600.0)
+PATIENCE_S = DefaultLimit(PEER_WAIT_S)
 PRECISIONS = ("fp32", "mixed")
 MODES = {"bsp": Mode.FIXED, "asp": Mode.ASP, "ssp": Mode.SSP}
 EVALUATE_EVERY_MIN = 25

@@ -25,10 +25,10 @@ from paramserver.worker.adapters.pytorch.optimizer.settings import OptimizerSett
 from paramserver.worker.adapters.pytorch.optimizer.state.server_state import ServerState
 from paramserver.worker.adapters.pytorch.optimizer.state.shared_state import needing_new_servers
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
-from paramserver.worker.adapters.pytorch.resume.nested import leaves, mapped
 from paramserver.worker.adapters.pytorch.resume.snapshot import NO_LIMIT, Snapshot, difference, placed
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model
+from paramserver.worker.tracking.nested import leaves, mapped
 
 _PARAMETERS = ("params", "param_names")
 _BASE_ATTRIBUTES = {*vars(torch.optim.SGD([torch.zeros(1)])), *internals.OPTIMIZER_FLAGS}

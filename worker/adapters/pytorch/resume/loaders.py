@@ -24,8 +24,6 @@ from torch.utils.data import DataLoader, IterableDataset
 from paramserver.common.checksum import digest
 from paramserver.errors import FailedPrecondition
 from paramserver.worker import plain_data
-from paramserver.worker.adapters.pytorch.resume.nested import tensors_in
-from paramserver.worker.adapters.pytorch.resume.objects import State, Stateful
 from paramserver.worker.adapters.pytorch.resume.random_state import (
     host_random_state,
     random_state,
@@ -36,8 +34,10 @@ from paramserver.worker.adapters.pytorch.resume.random_state import (
 from paramserver.worker.adapters.pytorch.resume.records import LoaderRecord, Origin, PassRecord
 from paramserver.worker.adapters.pytorch.resume.snapshot import digests_of
 from paramserver.worker.adapters.pytorch.resume.sources import Sources, is_askable, is_hugging_face
-from paramserver.worker.adapters.pytorch.resume.values import Encoder, restore
 from paramserver.worker.adapters.pytorch.resume.workers import Workers, intercept, is_torchdata
+from paramserver.worker.tracking.nested import tensors_in
+from paramserver.worker.tracking.objects import State, Stateful
+from paramserver.worker.tracking.values import Encoder, restore
 
 log = logging.getLogger("paramserver")
 

@@ -17,12 +17,12 @@ import torch
 from paramserver.common import rehearsal
 from paramserver.common.checksum import digest
 from paramserver.worker.adapters.pytorch.common.process_group import local_part
-from paramserver.worker.adapters.pytorch.resume.nested import leaves
-from paramserver.worker.adapters.pytorch.resume.objects import ObjectState
 from paramserver.worker.adapters.pytorch.resume.random_state import random_state
 from paramserver.worker.adapters.pytorch.resume.snapshot import digests_of
-from paramserver.worker.adapters.pytorch.resume.values import NAMESPACES, accessors
 from paramserver.worker.probe import StepProbe, adapted
+from paramserver.worker.tracking.nested import leaves
+from paramserver.worker.tracking.objects import ObjectState
+from paramserver.worker.tracking.values import NAMESPACES, accessors
 
 
 class Probe(StepProbe):

@@ -6,31 +6,26 @@ A restarted rank may be given different GPUs, so this module also maps its old d
 from __future__ import annotations
 
 import contextlib
-import random
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-import numpy as np
 import torch
+
+from paramserver.worker.tracking.generators import global_state, set_global_state
+from paramserver.worker.tracking.objects import State, Stateful
+from paramserver.worker.tracking.values import HOST_GENERATORS
+
+GENERATORS = (torch.Generator, *HOST_GENERATORS)
 
 
 def host_random_state() -> dict[str, Any]:
     """Return the state of the global CPU generators of Python, NumPy and PyTorch."""
-    version, words, gauss = random.getstate()
-    return {
-        "python": (version, np.array(words, np.uint32), gauss),
-        "numpy": np.random.get_state(legacy=False),
-        "torch": torch.get_rng_state(),
-    }
+    return global_state() | {"torch": torch.get_rng_state()}
 
 
 def set_host_random_state(state: Mapping[str, Any]) -> None:
     """Restore a result of `host_random_state`. Generators that are missing from `state` stay unchanged."""
-    if "python" in state:
-        version, words, gauss = state["python"]
-        random.setstate((version, tuple(words.tolist()), gauss))
-    if "numpy" in state:
-        np.random.set_state(state["numpy"])
+    set_global_state(state)
     if "torch" in state:
         torch.set_rng_state(state["torch"])
 
@@ -100,3 +95,13 @@ def moves_between(before: list[str], now: list[str]) -> dict[str, str]:
     """Map each accelerator that a module used before a restart to the device of the same type that it uses now."""
     pairs = zip(before, now, strict=False)
     return {old: new for old, new in pairs if old != "cpu" and old.partition(":")[0] == new.partition(":")[0]}
+
+
+class GlobalRandomState(Stateful):
+    per_rank = True
+
+    def get(self) -> State:
+        return State(random_state())
+
+    def set(self, state: State) -> None:
+        set_random_state(state.values)

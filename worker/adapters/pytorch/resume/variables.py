@@ -28,9 +28,10 @@ from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.common.process_group import local_part
 from paramserver.worker.adapters.pytorch.resume.frames import Loop, instructions, loop_frame, loops_around, position
 from paramserver.worker.adapters.pytorch.resume.loaders import Pass, base_loader
-from paramserver.worker.adapters.pytorch.resume.nested import is_readable, sample
-from paramserver.worker.adapters.pytorch.resume.objects import ObjectState
-from paramserver.worker.adapters.pytorch.resume.values import GENERATORS, has_state_dict, is_home_made
+from paramserver.worker.adapters.pytorch.resume.random_state import GENERATORS
+from paramserver.worker.adapters.pytorch.resume.samples import is_readable, sample
+from paramserver.worker.tracking.objects import ObjectState
+from paramserver.worker.tracking.values import has_state_dict, is_home_made
 
 log = logging.getLogger("paramserver")
 

@@ -21,13 +21,13 @@ from torch.utils.data import DataLoader, IterableDataset
 
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.common import internals
-from paramserver.worker.adapters.pytorch.resume.objects import State, Stateful
 from paramserver.worker.adapters.pytorch.resume.random_state import (
     host_random_state,
     random_state_kept,
     random_state_of,
     set_host_random_state,
 )
+from paramserver.worker.tracking.objects import State, Stateful
 
 log = logging.getLogger("paramserver")
 

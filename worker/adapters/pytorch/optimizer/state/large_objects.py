@@ -32,10 +32,10 @@ from paramserver.worker.adapters.pytorch.optimizer.state.followers import Second
 from paramserver.worker.adapters.pytorch.optimizer.state.optimizer_state import OptimizerState, is_loader
 from paramserver.worker.adapters.pytorch.optimizer.state.shared_state import SharedState
 from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker
-from paramserver.worker.adapters.pytorch.resume.nested import leaves, tensors_in
-from paramserver.worker.adapters.pytorch.resume.objects import ObjectState, State
 from paramserver.worker.adapters.pytorch.resume.snapshot import Snapshot, array_bytes, digests_of, placed
 from paramserver.worker.api.model.model import Model
+from paramserver.worker.tracking.nested import leaves, tensors_in
+from paramserver.worker.tracking.objects import ObjectState, State
 
 log = logging.getLogger("paramserver")
 

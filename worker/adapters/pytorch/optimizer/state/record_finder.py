@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 from typing import Any
 
-from paramserver.model.spec import Mode
 from paramserver.wire.records import TRACKED_KEY, Record
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.optimizer.state.continuation import FIRST_STEP
@@ -47,19 +46,7 @@ class RecordFinder:
 
     def _newest(self) -> tuple[Record | None, Record | None]:
         """Return the record to resume from, and this rank's own newest record. They differ only in elastic training."""
-        model, step = self.model, self.model.step
-        own = self._get(step, model.rank or 0)
-        if model.spec.mode is Mode.ELASTIC and (own is None or own.step < step - 1):
-            # The other ranks have continued without this rank. Use the newest record of any rank for objects such as
-            # the scheduler. `_resumable` still takes the sources from this rank's own record.
-            _, index = self._steps.get_record(step, "", 0, self._timeout)
-            newest = max((one for one in index if one.key == KEY), key=lambda one: one.step, default=None)
-            return None if newest is None else self._get(step, newest.rank), own
-        if own is None and step and model.spec.history:
-            for one in self._steps.get_record(step, "", 0, self._timeout)[1]:
-                if one.key.startswith(f"{KEY}/"):
-                    own = self._steps.get_record(step, one.key, 0, self._timeout)[0]
-        return own, own
+        return self._steps.result(self._steps.find_records(self._timeout))
 
     def _resumable(self, record: Record | None, own: Record | None) -> tuple[int, dict[str, Any]] | None:
         model, step = self.model, self.model.step
@@ -116,6 +103,3 @@ class RecordFinder:
 
         state: dict[str, Any] = plain_data.loads(value, place)
         return state
-
-    def _get(self, step: int, rank: int) -> Record | None:
-        return self._steps.get_record(step, KEY, rank, self._timeout)[0]

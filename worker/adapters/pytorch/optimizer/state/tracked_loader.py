@@ -10,10 +10,10 @@ import torch
 
 from paramserver.errors import FailedPrecondition
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState, Pass
-from paramserver.worker.adapters.pytorch.resume.objects import State
 from paramserver.worker.adapters.pytorch.resume.records import LoaderRecord
 from paramserver.worker.adapters.pytorch.resume.resizing import resized
 from paramserver.worker.adapters.pytorch.resume.workers import is_torchdata
+from paramserver.worker.tracking.objects import State
 
 log = logging.getLogger("paramserver")
 

@@ -13,7 +13,6 @@ from dataclasses import replace
 from typing import Any
 
 from paramserver.errors import FailedPrecondition, InvalidArgument, ParameterServerError
-from paramserver.worker.adapters.pytorch.resume import missing
 from paramserver.worker.adapters.pytorch.resume.probe import Probe
 from paramserver.worker.adapters.pytorch.run.job import groups, outcome
 from paramserver.worker.adapters.pytorch.run.job.ballots import SAME_STEPS, Ballots
@@ -35,6 +34,7 @@ from paramserver.worker.adapters.versions import require
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs.manifest import Manifest, Position
+from paramserver.worker.tracking import missing
 
 log = logging.getLogger("paramserver")
 

@@ -20,12 +20,13 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from paramserver.common.instances import instances_of
 from paramserver.errors import Closed, FailedPrecondition, RankTaken
-from paramserver.worker.adapters.pytorch.resume import frames, missing
+from paramserver.worker.adapters.pytorch.resume import frames
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState, Pass
 from paramserver.worker.adapters.pytorch.resume.variables import LostVariables, contents
 from paramserver.worker.adapters.pytorch.run.job.job import Job
 from paramserver.worker.adapters.pytorch.run.job.milestones import Request
 from paramserver.worker.adapters.pytorch.run.loop.leaving import Reader, Way
+from paramserver.worker.tracking import missing
 
 log = logging.getLogger("paramserver")
 

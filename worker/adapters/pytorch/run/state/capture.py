@@ -21,12 +21,12 @@ from paramserver.errors import FailedPrecondition, InvalidArgument, NonFinite
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.common.fingerprint import fingerprints
 from paramserver.worker.adapters.pytorch.common.process_group import check_supported, is_sharded, local_part, region
-from paramserver.worker.adapters.pytorch.resume.nested import TENSOR, replace_tensors, tensors_in
-from paramserver.worker.adapters.pytorch.resume.objects import ObjectState, State, Stateful
 from paramserver.worker.device.arrays import bytes_of
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.contents import Bytes
 from paramserver.worker.publish.runs.manifest import Division, SeparatedDivision, StoredTensor
+from paramserver.worker.tracking.nested import TENSOR, replace_tensors, tensors_in
+from paramserver.worker.tracking.objects import ObjectState, State, Stateful
 
 K = TypeVar("K")
 Memory = Callable[[int, int, "torch.device | None"], "torch.Tensor | None"]

@@ -18,8 +18,8 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from paramserver.worker.adapters.pytorch.resume.nested import leaves, mapped
-from paramserver.worker.adapters.pytorch.resume.objects import ObjectState, State, Stateful
+from paramserver.worker.tracking.nested import leaves, mapped
+from paramserver.worker.tracking.objects import ObjectState, State, Stateful
 
 log = logging.getLogger("paramserver")
 

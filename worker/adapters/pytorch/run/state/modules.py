@@ -11,13 +11,13 @@ from torch.nn.parallel import DistributedDataParallel
 
 from paramserver.errors import InvalidArgument
 from paramserver.worker.adapters.pytorch.common.process_group import assembled, is_sharded, reshard, wrappers_around
-from paramserver.worker.adapters.pytorch.resume.nested import tensors_in
-from paramserver.worker.adapters.pytorch.resume.objects import State, Stateful
 from paramserver.worker.adapters.pytorch.run.state.attributes import Attributes
 from paramserver.worker.adapters.pytorch.run.state.capture import blob_keys, check_layout
 from paramserver.worker.adapters.pytorch.run.state.frozen import worth_storing
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs.manifest import StoredTensor
+from paramserver.worker.tracking.nested import tensors_in
+from paramserver.worker.tracking.objects import State, Stateful
 
 _UNSUPPORTED = {
     "FullyShardedDataParallel": "use FSDP2's fully_shard",

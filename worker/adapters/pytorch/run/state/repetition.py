@@ -10,11 +10,10 @@ import torch
 
 from paramserver.worker.adapters.pytorch.common.process_group import local_part
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState
-from paramserver.worker.adapters.pytorch.resume.nested import mapped
-from paramserver.worker.adapters.pytorch.resume.objects import ObjectState, State, Stateful
-from paramserver.worker.adapters.pytorch.resume.random_state import random_state, set_random_state
-from paramserver.worker.adapters.pytorch.resume.values import GENERATORS
+from paramserver.worker.adapters.pytorch.resume.random_state import GENERATORS, random_state, set_random_state
 from paramserver.worker.adapters.pytorch.resume.variables import contents
+from paramserver.worker.tracking.nested import mapped
+from paramserver.worker.tracking.objects import ObjectState, State, Stateful
 
 
 class EpochOrigin(Stateful):

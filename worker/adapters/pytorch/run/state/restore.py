@@ -11,11 +11,11 @@ import torch
 
 from paramserver.errors import FailedPrecondition
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup, is_sharded, local_part, region
-from paramserver.worker.adapters.pytorch.resume.nested import replace_tensors
-from paramserver.worker.adapters.pytorch.resume.objects import State
 from paramserver.worker.adapters.pytorch.run.state.capture import sharded_dims
 from paramserver.worker.publish.runs.manifest import StoredTensor, distinct_parts, overlap
 from paramserver.worker.publish.runs.reader import BATCH_BLOCKS, Blobs, RunReader, batches
+from paramserver.worker.tracking.nested import replace_tensors
+from paramserver.worker.tracking.objects import State
 
 Call = Callable[[Coroutine[Any, Any, Any]], Any]
 """Runs a coroutine on the client's event loop, and returns its result."""

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 
 from paramserver.common.checksum import digest
-from paramserver.worker.adapters.pytorch.resume.nested import sample
+from paramserver.worker.adapters.pytorch.resume.samples import sample
 from paramserver.worker.adapters.pytorch.run.state.gradients import Gradients
 
 GRADIENTS, CHANGE = "the gradients of", "the change of the weights of"

@@ -17,10 +17,9 @@ import torch
 
 from paramserver.errors import InvalidArgument, SpecMismatch
 from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup, is_sharded, local_part
-from paramserver.worker.adapters.pytorch.resume import missing, resizing
+from paramserver.worker.adapters.pytorch.resume import resizing
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState, base_loader
-from paramserver.worker.adapters.pytorch.resume.objects import GlobalRandomState, ObjectState, State, Stateful
-from paramserver.worker.adapters.pytorch.resume.values import GENERATORS, has_state_dict, is_home_made
+from paramserver.worker.adapters.pytorch.resume.random_state import GENERATORS, GlobalRandomState
 from paramserver.worker.adapters.pytorch.resume.variables import contents
 from paramserver.worker.adapters.pytorch.resume.workers import OtherWorkers
 from paramserver.worker.adapters.pytorch.run.state import changes
@@ -31,6 +30,9 @@ from paramserver.worker.adapters.pytorch.run.state.modules import ModuleState, c
 from paramserver.worker.adapters.pytorch.run.state.optimizers import OptimizerState
 from paramserver.worker.adapters.pytorch.run.state.repetition import EpochOrigin, held, released
 from paramserver.worker.adapters.pytorch.run.state.restore import StoredState, TensorCover
+from paramserver.worker.tracking import missing
+from paramserver.worker.tracking.objects import ObjectState, State, Stateful
+from paramserver.worker.tracking.values import has_state_dict, is_home_made
 
 log = logging.getLogger("paramserver")
 

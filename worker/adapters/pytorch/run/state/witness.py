@@ -13,11 +13,12 @@ import torch
 from paramserver.common.checksum import digest
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.fingerprint import fingerprint
-from paramserver.worker.adapters.pytorch.resume import missing
-from paramserver.worker.adapters.pytorch.resume.nested import is_readable, tensors_in
 from paramserver.worker.adapters.pytorch.resume.random_state import random_state
+from paramserver.worker.adapters.pytorch.resume.samples import is_readable
 from paramserver.worker.adapters.pytorch.run.state.gradients import Gradients
 from paramserver.worker.adapters.pytorch.run.state.results import CHANGE, GRADIENTS, Result, agree
+from paramserver.worker.tracking import missing
+from paramserver.worker.tracking.nested import tensors_in
 
 log = logging.getLogger("paramserver")
 

@@ -21,7 +21,6 @@ import torch
 from paramserver.common.checksum import digest
 from paramserver.errors import CheckpointError, InvalidArgument
 from paramserver.worker import plain_data
-from paramserver.worker.adapters.pytorch.resume.nested import replace_tensors, tensors_in
 from paramserver.worker.adapters.pytorch.run.state.restore import Call, TensorCover
 from paramserver.worker.adapters.pytorch.run.state.state import RANDOM
 from paramserver.worker.checkpoint.save import Saved
@@ -29,6 +28,7 @@ from paramserver.worker.publish.export import write_file
 from paramserver.worker.publish.runs.manifest import StoredTensor, check_stages, distinct_parts
 from paramserver.worker.publish.runs.reader import Blobs, RunReader, warn_if_omitted
 from paramserver.worker.publish.runs.storage import UNSUPPORTED
+from paramserver.worker.tracking.nested import replace_tensors, tensors_in
 
 EXTRA, FORMAT = ".run", 1
 SUFFIXES = (".pt", ".pth")

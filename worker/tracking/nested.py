@@ -6,10 +6,7 @@ from collections import Counter, OrderedDict
 from collections.abc import Callable, Mapping
 from typing import Any
 
-import torch
-
-from paramserver.worker.adapters.pytorch.common import internals
-from paramserver.worker.adapters.pytorch.common.process_group import local_part
+from paramserver.worker.tracking.arrays import is_tensor
 
 TENSOR = "paramserver.tensor"
 """The only key of the dictionary that replaces a tensor in stored state."""
@@ -42,23 +39,12 @@ def leaves(value: Any, is_leaf: IsLeaf = None) -> dict[str, Any]:
 
 def replace_tensors(value: Any, change: Callable[[str, Any], Any]) -> Any:
     """Copy nested state, replacing each tensor or its placeholder with `change(path, tensor)`."""
-    return mapped(value, lambda item, path: change(path, item) if isinstance(item, torch.Tensor | Mapping) else item)
+
+    def replaced(item: Any, path: str) -> Any:
+        return change(path, item) if is_tensor(item) or isinstance(item, Mapping) else item
+
+    return mapped(value, replaced)
 
 
-def tensors_in(value: Any) -> dict[str, torch.Tensor]:
-    return {path: item for path, item in leaves(value).items() if isinstance(item, torch.Tensor)}
-
-
-def is_readable(tensor: torch.Tensor) -> bool:
-    if type(tensor) not in (torch.Tensor, torch.nn.Parameter) or tensor.layout is not torch.strided:
-        return False
-    special = tensor.is_nested or tensor.is_meta or tensor.is_quantized or tensor.is_complex()
-    # FSDP2 frees the memory of its gathered parameters.
-    return not (special or internals.is_transformed(tensor)) and tensor.numel() * tensor.untyped_storage().size() > 0
-
-
-def sample(tensor: torch.Tensor) -> torch.Tensor:
-    """Copy about 1,000 values of this rank's part, or none if it is unreadable, without waiting for its device."""
-    if not is_readable(part := local_part(tensor)):
-        return torch.empty(0, device="cpu")
-    return part.detach().flatten()[:: part.numel() // 1024 | 1].to(torch.float32, copy=True)
+def tensors_in(value: Any) -> dict[str, Any]:
+    return {path: item for path, item in leaves(value).items() if is_tensor(item)}

@@ -24,13 +24,13 @@ from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any
 
 import numpy as np
-import torch
 
 from paramserver.errors import InvalidArgument
 from paramserver.worker import plain_data
-from paramserver.worker.adapters.pytorch.common.process_group import local_part
-from paramserver.worker.adapters.pytorch.resume import missing
-from paramserver.worker.adapters.pytorch.resume.nested import extended
+from paramserver.worker.device.caller import is_cupy
+from paramserver.worker.tracking import missing
+from paramserver.worker.tracking.arrays import fits, is_tensor, is_torch, overwrite
+from paramserver.worker.tracking.nested import extended
 
 log = logging.getLogger("paramserver")
 
@@ -41,7 +41,7 @@ _USE_FLOAT = "keep a time as a float, such as time.time()"
 _NEEDED = "paramserver.needed"  # The key that marks a lost value which holds progress.
 KEEP_OR_DESCRIBE = "keep the value that it had at the start, or give its owner state_dict() and load_state_dict()"
 NAMESPACES = (SimpleNamespace, argparse.Namespace)
-GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
+HOST_GENERATORS = (np.random.Generator, np.random.RandomState, random.Random)
 _SCALARS = (type(None), bool, int, float, str, bytes, np.generic)
 _SEQUENCES = (list, tuple, collections.deque)
 _WITHOUT_STATE = ("logging", "threading", "multiprocessing", "concurrent", "queue", "pathlib", "paramserver.")
@@ -59,7 +59,7 @@ def has_state_dict(target: Any) -> bool:
 
 def accessors(target: Any) -> tuple[Callable[[], Any], Callable[[Any], object]] | None:
     """Return the functions that get and set the state of an object that provides them."""
-    if isinstance(target, torch.Generator):
+    if is_torch(target, "Generator"):
         return target.get_state, target.set_state
     if isinstance(target, np.random.Generator):
         return lambda: target.bit_generator.state, lambda state: setattr(target.bit_generator, "state", state)
@@ -67,6 +67,11 @@ def accessors(target: Any) -> tuple[Callable[[], Any], Callable[[Any], object]] 
         return lambda: target.get_state(legacy=False), target.set_state
     if isinstance(target, random.Random):
         return target.getstate, target.setstate
+    if type(target).__module__.startswith("cupy.random"):
+        raise InvalidArgument(
+            f"the state of CuPy's {type(target).__name__} cannot be read, so a restart could not restore it",
+            "draw with a NumPy generator, or seed CuPy's generator from the rank and the step in each iteration",
+        )
     if has_state_dict(target) and not isinstance(target, type):
         return target.state_dict, lambda state: target.load_state_dict(_with_metadata(state, target))
     if isinstance(target, io.IOBase) and not target.closed and target.seekable() and not target.writable():
@@ -93,8 +98,8 @@ def _with_metadata(state: Any, target: Any) -> Any:
 
 def is_home_made(target: Any) -> bool:
     """Return whether the state of an object is in its attributes."""
-    special = isinstance(target, type | ModuleType | enum.Enum | io.IOBase | torch.utils.data.DataLoader)
-    special = special or isinstance(target, FunctionType | MethodType | functools.partial)
+    special = isinstance(target, type | ModuleType | enum.Enum | io.IOBase | FunctionType | MethodType)
+    special = special or isinstance(target, functools.partial) or is_torch(target, "utils.data.DataLoader")
     return hasattr(target, "__dict__") and not special and not type(target).__module__.startswith(_WITHOUT_STATE)
 
 
@@ -102,9 +107,18 @@ class Encoder:
     """Converts one value to plain data. Tensors and arrays are not copied."""
 
     def __init__(
-        self, name: str, others: Collection[int] | None = None, known: Mapping[str, Any] | None = None
+        self,
+        name: str,
+        others: Collection[int] | None = None,
+        known: Mapping[str, Any] | None = None,
+        *,
+        cupy: bool = False,
     ) -> None:
-        """`others` has the IDs of objects that are stored separately, and `known` is `fixed` at the start."""
+        """`others` has the IDs of objects that are stored separately, and `known` is `fixed` at the start.
+
+        `cupy` tells whether the caller can store CuPy arrays.
+        """
+        self._cupy = cupy
         self._name, self._others, self._known, self._open = name, others or (), known, set[int]()
         self._partial = others is not None  # Otherwise the value is a state dict, which must be complete.
         self.items: dict[str, Any] = {}
@@ -153,12 +167,12 @@ class Encoder:
         return {OBJECT: "unchanged"} if exists else self._lost(value)
 
     def _encode(self, value: Any, path: str, owned: bool) -> Any:
-        if isinstance(value, torch.Tensor):
+        if is_tensor(value) or (self._cupy and is_cupy(value)):
             return value
         if own := accessors(value):
             if isinstance(value, io.IOBase) and "lost" in (constant := self._constant(value, path)):
                 return constant
-            if not isinstance(value, GENERATORS[1:]):
+            if not isinstance(value, HOST_GENERATORS):
                 self._exists(value, path, lambda one: id(one) not in self._others)
             return {OBJECT: "state", "state": own[0]()}
         if isinstance(value, Mapping) and all(map(_is_plain, value)):
@@ -257,7 +271,10 @@ def restore(current: Any, stored: Any, kept: Collection[str], path: str = "") ->
         current.clear()
         current.update(stored)
         return current
-    return _overwritten(current, stored) if in_place else stored
+    if in_place and fits(current, stored):
+        overwrite(current, stored)
+        return current
+    return stored
 
 
 def _restore_mapping(current: Any, stored: Mapping[Any, Any], kept: Collection[str], path: str) -> Any:
@@ -270,20 +287,6 @@ def _restore_mapping(current: Any, stored: Mapping[Any, Any], kept: Collection[s
     for key, one in items.items():
         target[key] = one
     return target
-
-
-def _overwritten(current: Any, stored: Any) -> Any:
-    if not isinstance(current, torch.Tensor | np.ndarray) or (current.shape, current.dtype) != (
-        stored.shape,
-        stored.dtype,
-    ):
-        return stored
-    if isinstance(current, np.ndarray):
-        if current.flags.writeable:
-            current[...] = stored
-    elif not (part := local_part(current.detach())).equal(values := local_part(stored).to(part.device)):
-        part.copy_(values)
-    return current
 
 
 def _restore_object(current: Any, stored: Mapping[str, Any], kept: Collection[str], path: str) -> Any:
@@ -300,7 +303,7 @@ def _restore_object(current: Any, stored: Mapping[str, Any], kept: Collection[st
         return restore(current, plain_data.loads(stored["data"], existing), {path} & set(kept), path)
     if kind == "state":
         if (own := accessors(current := _generator(stored["state"]) if current is None else current)) is None:
-            if not torch.is_tensor(stored["state"]):  # That is the state of a random number generator.
+            if not is_tensor(stored["state"]):  # That is the state of a random number generator.
                 missing.reject(f"{path!r} does not exist yet, so it cannot be restored", "create it before the run")
             log.warning("%r does not exist yet, so it is not restored; create it before the run", path)
         else:
@@ -331,4 +334,6 @@ def _generator(state: Any) -> Any:
 
 def existing(device: str) -> str:
     """A restarted rank may have another GPU."""
+    import torch
+
     return device.partition(":")[0] if torch.cuda.is_available() else "cpu"
