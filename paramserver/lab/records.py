@@ -1,12 +1,12 @@
 """Reads the files that `paramserver worker --record FILE` writes, and computes step rates and stalls from them.
 
-Each line is a JSON object with `event` and `time`. Times are seconds of CLOCK_MONOTONIC, which all processes of a
-machine share. A "step" event means that every block of that step was applied and acknowledged.
+Each line is a JSON object with `event`, `time` and `rank`. Times are seconds of CLOCK_MONOTONIC, which all processes of
+a machine share. A "step" event means that every block of that step was applied and acknowledged.
 
     {"event": "start", "time": 1.0, "rank": 0, "pid": 7, "first_step": 0}
-    {"event": "step",  "time": 1.1, "step": 0, "loss": 2.3, "accuracy": null}
-    {"event": "wait",  "time": 1.2, "why": "group 2 has no leader"}
-    {"event": "end",   "time": 9.9, "accuracy": 0.97, "digest": "..."}
+    {"event": "step",  "time": 1.1, "rank": 0, "step": 0, "loss": 2.3, "accuracy": null}
+    {"event": "wait",  "time": 1.2, "rank": 0, "why": "group 2 has no leader"}
+    {"event": "end",   "time": 9.9, "rank": 0, "accuracy": 0.97, "digest": "..."}
 
 A record survives kill -9, because each line is written with one system call and a truncated line is ignored. A
 restarted worker appends to its file.

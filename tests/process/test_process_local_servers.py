@@ -11,6 +11,7 @@ import signal
 import socket
 import subprocess
 import sys
+import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
@@ -173,6 +174,13 @@ def test_another_user_reaches_neither_the_servers_nor_the_runs(launch: Start, tm
         assert call_as_other_user(address, Method.LIST_MODELS).startswith("UNAUTHENTICATED")
     assert subprocess.run([*PARAMSERVER, "model", "list", "--servers", servers]).returncode == 0
     assert {path.stat().st_mode & 0o77 for path in (tmp_path / "run").iterdir() if path.is_dir()} == {0}
+
+
+def test_the_printed_page_shows_the_cluster(launch: Start) -> None:
+    job = launch("--", *IDLE)
+    page = job.expect(r"watch the job at (http://127\.0\.0\.1:\d+/)")[1]
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(f"{page}state") as response:
+        assert [one["node"] for one in json.load(response)["nodes"]] == [1, 2, 3]
 
 
 def test_server_restarts_do_not_count_toward_max_restarts(launch: Start) -> None:

@@ -164,13 +164,14 @@ def run(values: flags.Values, problems: list[str]) -> int:
     with screen(stream, plain=values["plain"], dated=True) as shown:
         who = f"rank {config.rank} of {config.ranks}" if config.rank is not None else f"any free rank of {config.ranks}"
         shown.event(f"{who}: looking for servers at {config.servers}")
+        reporter = EventReporter(shown, config, record)
         try:
-            result = train(config, EventReporter(shown, config, record))
+            result = train(config, reporter)
         except ParameterServerError as error:
             raise command_error(error) from error
         finally:
             gc.unfreeze()
-    tell(result, stream, as_json=values["json"])
+    tell(result, reporter.rank, stream, as_json=values["json"])
     return codes.OK
 
 
@@ -243,10 +244,11 @@ def config_of(values: flags.Values, problems: list[str]) -> TrainConfig:
     return config
 
 
-def tell(result: TrainResult, stream: TextIO, *, as_json: bool) -> None:
+def tell(result: TrainResult, rank: int | None, stream: TextIO, *, as_json: bool) -> None:
     if as_json:
         fields: dict[str, Any] = {
             **evaluation_fields(result.evaluation),
+            "rank": rank,
             "digest": result.digest,
             "step": result.step,
             "first_step": result.first_step,
@@ -255,8 +257,8 @@ def tell(result: TrainResult, stream: TextIO, *, as_json: bool) -> None:
         }
         print(json.dumps(fields), flush=True)
         return
-    for line in evaluation_lines(result.evaluation, "held-out images"):
-        print(line, file=stream)
+    if _prints_shared_facts():
+        print(*evaluation_lines(result.evaluation, "held-out images"), sep="\n", file=stream)
     rate = (result.step - result.first_step) / result.seconds if result.seconds > 0 else 0.0
     made = f"{result.step} steps ({result.first_step} before this start), {rate:.1f} steps/s"
     claim = "" if result.bit_identical_claimed else "  bit-identical: not guaranteed on this device or in this mode"
@@ -296,7 +298,8 @@ class EventReporter:
         self._leaders: dict[int, str] = {}
         """Maps each Raft group to a description of its leader, such as "node 2"."""
         self._times: deque[float] = deque(maxlen=RATE_STEPS)
-        self._rank = config.rank
+        self.rank = config.rank
+        """The rank of this worker. A worker that takes any free rank learns it when it starts."""
         self._step: int | None = None
         """The current step. It is None until this worker has acquired its rank and learned the model's step."""
         self._loss: float | None = None
@@ -321,7 +324,7 @@ class EventReporter:
                 # normally also scans the objects of all imported modules, which takes 60 ms. Freeze the existing
                 # objects now, so that later collections skip them.
                 gc.freeze()
-                self._step, self._rank = event.first_step, event.rank
+                self._step, self.rank = event.first_step, event.rank
                 again = f", resuming at step {event.first_step}" if event.first_step else ""
                 self._shown.event(
                     f"rank {event.rank} of {event.ranks} acquired: {event.parameters} parameters, {event.steps} "
@@ -357,6 +360,8 @@ class EventReporter:
             f"data {data.name}: {data.training} images of {size} to train on, {data.held_out} held out, "
             f"{data.classes} classes; digest {data.digest[:8]}"
         )
+        if not _prints_shared_facts():
+            return
         for line in data.bad_rows:
             self._shown.event(f"skipped: {line}", strong=True)
         if data.ignored:
@@ -375,21 +380,22 @@ class EventReporter:
                 self._record.write(
                     "step",
                     time_s=event.time_s,
+                    rank=self.rank,
                     step=event.step,
                     loss=event.loss,
                     accuracy=event.accuracy,
                     held_out_loss=event.held_out_loss,
                 )
             case events.Waiting():
-                self._record.write("wait", time_s=event.time_s, why=event.why)
+                self._record.write("wait", time_s=event.time_s, rank=self.rank, why=event.why)
             case events.Ended():
                 accuracy = event.evaluation.accuracy
-                self._record.write("end", time_s=event.time_s, accuracy=accuracy, digest=event.digest)
+                self._record.write("end", time_s=event.time_s, rank=self.rank, accuracy=accuracy, digest=event.digest)
 
     def facts(self) -> Facts:
         span = self._times[-1] - self._times[0] if len(self._times) > 1 else 0.0
         return Facts(
-            title=f"rank {self._rank} of {self._config.ranks}",
+            title=f"rank {self.rank} of {self._config.ranks}",
             step=self._step or 0,
             steps=self._config.steps,
             loss=self._loss,
@@ -408,6 +414,14 @@ def leading(leaders: Mapping[int, str]) -> list[str]:
     """
     counts = sorted(Counter(leaders.values()).items())
     return [f"{who} leads {count} group{'s' * (count > 1)}" for who, count in counts]
+
+
+def _prints_shared_facts() -> bool:
+    """Return whether this worker prints what all ranks have in common, such as the table of classes.
+
+    A launcher merges the output of its workers, so only its first worker does.
+    """
+    return "PARAMSERVER_LAUNCH" not in os.environ or os.environ.get("LOCAL_RANK", "0") == "0"
 
 
 def _launcher_session(rank: int) -> str | None:

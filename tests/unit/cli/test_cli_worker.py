@@ -62,6 +62,7 @@ def test_training_events_are_recorded_and_printed(tmp_path: Path) -> None:
         records.Step(4, 4.0, 0.4, 0.95),
         records.End(5.0, 0.95, "ab"),
     )
+    assert {json.loads(line)["rank"] for line in path.read_text().splitlines()} == {1}
     shown = stream.getvalue()
     assert "step 0/" not in shown, "the first step is unknown until the worker holds its rank"
     assert "data mnist\\x0a: 90 images of 28 x 28 to train on, 20 held out, 2 classes; digest 01234567\n" in shown
@@ -126,17 +127,30 @@ def test_dumb_terminal_pipe_and_plain_option_get_plain_lines(monkeypatch: pytest
     assert isinstance(screen(io.StringIO()), PlainScreen)
 
 
+@pytest.mark.parametrize(("local_rank", "printed"), [("0", True), ("1", False)])
+def test_only_the_first_worker_of_a_launcher_prints_what_all_ranks_share(local_rank, printed, monkeypatch) -> None:
+    monkeypatch.setenv("PARAMSERVER_LAUNCH", "1")
+    monkeypatch.setenv("LOCAL_RANK", local_rank)
+    stream = io.StringIO()
+    reporter = command.EventReporter(PlainScreen(stream, every_s=0.0), CONFIG, Recorder(None))
+    for event in EVENTS:
+        reporter(event)
+    command.tell(TrainResult(3, 10, EVALUATION, "ab", 7.0, True), reporter.rank, stream, as_json=False)
+    assert ("precision" in stream.getvalue()) == ("skipped:" in stream.getvalue()) == printed
+    assert "done: 10 steps" in stream.getvalue()
+
+
 def test_final_report_shows_overall_and_per_class_metrics(capsys: pytest.CaptureFixture[str]) -> None:
     """The JSON and text reports contain the loss, accuracy, digest, and each class's precision and recall."""
     result = TrainResult(
         first_step=3, step=10, evaluation=EVALUATION, digest="ab", seconds=7.0, bit_identical_claimed=True
     )
-    command.tell(result, io.StringIO(), as_json=True)
+    command.tell(result, 1, io.StringIO(), as_json=True)
     fields = json.loads(capsys.readouterr().out)
-    assert (fields["digest"], fields["loss"], fields["accuracy"]) == ("ab", 0.25, 0.95)
+    assert (fields["rank"], fields["digest"], fields["loss"], fields["accuracy"]) == (1, "ab", 0.25, 0.95)
     assert fields["classes"][1] == {"class": 1, "precision": None, "recall": 0.0, "images": 2, "taken": 0}
     stream = io.StringIO()
-    command.tell(result, stream, as_json=False)
+    command.tell(result, 1, stream, as_json=False)
     assert stream.getvalue().splitlines() == [
         "held-out images: loss 0.2500  accuracy 95.00%",
         "class  precision  recall   images  predicted",

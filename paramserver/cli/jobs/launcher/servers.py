@@ -2,7 +2,7 @@
 
 The launcher writes to DIR only if it is empty or contains the state file of an earlier launch. Only one launcher at a
 time can run a given cluster. No server outlives the launcher (see `paramserver.processes.child`). The servers admit
-only the processes of the launcher's user.
+only the processes of the launcher's user. Server 1 also serves the monitoring page, on loopback and to that user only.
 
 This module must not start threads or import gRPC, because the launcher forks its workers.
 """
@@ -79,10 +79,11 @@ class LocalServers:
         self.endpoints = ",".join(self._addresses)
         flags = ["--token", self._state.token, *flags]
         settings = {**_NOT_INHERITED, "SAME_USER": same_user.by_default()[same_user.VARIABLE]}
-        self._servers = {
-            node: server_process(node, self._addresses, self._directory / f"node-{node}", flags, settings)
-            for node in range(1, NODES + 1)
-        }
+        self._page = f"{ReservedPorts.host}:{stack.enter_context(ReservedPorts(1)).numbers[0]}"
+        self._servers: dict[int, Child] = {}
+        for node in range(1, NODES + 1):
+            own = {**settings, "METRICS_LISTEN": self._page} if node == 1 else settings
+            self._servers[node] = server_process(node, self._addresses, self._directory / f"node-{node}", flags, own)
         self._children = Servers(list(self._servers.values()), say)
 
     @contextmanager
@@ -100,6 +101,7 @@ class LocalServers:
             self._await_ready()
             self._write(replace(self._state, bootstrapped=True))
             self._say(f"servers are ready: paramserver status --servers {self.endpoints}")
+            self._say(f"watch the job at http://{self._page}/")
             yield
 
     def pids(self) -> set[int]:
