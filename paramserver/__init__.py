@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from paramserver.worker.checkpoint.change import Change
     from paramserver.worker.concurrency.futures import Future
     from paramserver.worker.device.scaling import LossScale
+    from paramserver.worker.own_rank import rank, ranks
     from paramserver.worker.publish.export import load_weights
     from paramserver.worker.publish.publisher import Published, Publisher
     from paramserver.worker.publish.subscriber import Subscriber, Weights
@@ -101,6 +102,8 @@ _HOMES = {
     "lightning": "",
     "load_weights": "paramserver.worker.publish.export",
     "momentum": "paramserver.numerics.optimizers",
+    "rank": "paramserver.worker.own_rank",
+    "ranks": "paramserver.worker.own_rank",
     "read_columns": "paramserver.worker.bundled.data.columns",
     "replay": "paramserver.worker.api.replaying",
     "rmsprop": "paramserver.numerics.optimizers",
@@ -163,6 +166,8 @@ __all__ = [
     "jax",
     "load_weights",
     "momentum",
+    "rank",
+    "ranks",
     "read_columns",
     "replay",
     "rmsprop",

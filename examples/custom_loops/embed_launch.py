@@ -9,7 +9,6 @@ Two optional arguments set the number of steps and the model's name. The default
 different `-n` trains a new model.
 """
 
-import os
 import sys
 
 import numpy as np
@@ -18,7 +17,7 @@ import paramserver
 
 FEATURES, BATCH, SEED = 32, 64, 7
 # The launcher passes each worker its rank and the number of ranks.
-RANK, RANKS = int(os.environ.get("PARAMSERVER_RANK", "0")), int(os.environ.get("PARAMSERVER_RANKS", "1"))
+RANK, RANKS = paramserver.rank(), paramserver.ranks()
 
 
 def main(steps: int, name: str) -> None:

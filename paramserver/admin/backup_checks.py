@@ -105,7 +105,7 @@ def _problems(model: StoredModel, checkpoint: Checkpoint) -> Iterator[str]:
     if problem := load_problems(CheckpointOrigin(checkpoint.step, checkpoint.rates)):
         yield problem
     for block, scalars in enumerate(checkpoint.scalar_rows()):
-        has_valid_counts = not spec.param_groups or not scalars or grouped_update.are_valid(scalars)
+        has_valid_counts = not scalars or grouped_update.are_valid(spec, scalars)
         if not has_valid_counts or not clocks.are_valid(clocks.split(spec, scalars)[1]):
             yield f"block {block} has invalid counts of updates"
     for record in checkpoint.records:

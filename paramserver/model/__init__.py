@@ -5,7 +5,7 @@ Read these modules first:
 - `spec`: a model's tensors, optimizer, ranks and policies.
 - `layout`: how the tensors are packed into one array and divided into blocks.
 - `plan`: the hyperparameters that the ranks send with each step.
-- `grouped_update`: the update of a block in a model with parameter groups.
+- `grouped_update`: the update of a block with a step's hyperparameters, clipping and absent tensors.
 
 Each of the other modules serves one feature:
 

@@ -21,7 +21,7 @@ def dense_limit(spec: ModelSpec, norm: float | None = None) -> float:
 
     `norm` is the limit that clipping or `reject_norm` puts on the gradient's norm before the optimizer sees it.
     """
-    return _per_rank(spec, min(one.largest_gradient() for one in spec.param_groups or (spec.optimizer,)), norm)
+    return _per_rank(spec, min(one.largest_gradient() for one in spec.groups), norm)
 
 
 def row_limit(spec: ModelSpec, table: TableSpec, norm: float | None = None) -> float:

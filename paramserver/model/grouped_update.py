@@ -8,12 +8,14 @@ norm of the last step, and the remaining scalars are the update counts of the bl
 
 Without groups, they are the optimizer's own scalars, such as Adam's bias corrections. The tensors of a cohort
 (`ModelSpec.cohorts`) share them as long as they have had equally many updates. Otherwise each tensor of the block has
-its own. The length of the tuple shows which form it has.
+its own. The length of the tuple shows which form it has. If the last step had a norm, `NORM_MARK` and that norm come
+first. A step without hyperparameters or clipping has none.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import groupby, pairwise
 from typing import TypeVar
 
@@ -21,14 +23,19 @@ import numpy as np
 
 from paramserver.model import clocks
 from paramserver.model.layout import Layout
-from paramserver.model.plan import StepPlan
+from paramserver.model.plan import StepPlan, group_rate
 from paramserver.model.spec import STEP_MAX, ModelSpec
 from paramserver.numerics.codecs import floats, sliced
 from paramserver.numerics.norms import NO_NORM, clip_divisor, is_norm
-from paramserver.numerics.optimizers.interface import Update
+from paramserver.numerics.optimizers.interface import OptimizerSpec, Update
 from paramserver.numerics.optimizers.sgd import Sgd
 
 T = TypeVar("T")
+
+NORM_MARK = -1.0
+"""Announces a norm in the scalars of a model without parameter groups. An optimizer's scalars are never negative."""
+NORM_SCALARS = 2
+"""The number of scalars that `NORM_MARK` and the norm add."""
 
 
 def first_scalars(layout: Layout, block: int) -> tuple[float, ...]:
@@ -39,7 +46,35 @@ def first_scalars(layout: Layout, block: int) -> tuple[float, ...]:
     return (NO_NORM,) + (0.0,) * len(layout.tensors_in(block)) + zero_clocks
 
 
-def are_valid(scalars: tuple[float, ...]) -> bool:
+def norm_in(spec: ModelSpec, scalars: tuple[float, ...]) -> float:
+    """Return the gradient norm of the block's last step, SKIPPED or NO_NORM."""
+    if spec.param_groups:
+        return scalars[0]
+    return scalars[1] if scalars and has_norm_mark(spec, scalars) else NO_NORM
+
+
+def with_norm(spec: ModelSpec, scalars: tuple[float, ...], norm: float) -> tuple[float, ...]:
+    """Return the scalars with another result of `norm_in`."""
+    if spec.param_groups:
+        return norm, *scalars[1:]
+    own = scalars[NORM_SCALARS:] if has_norm_mark(spec, scalars) else scalars
+    return own if norm == NO_NORM else (NORM_MARK, norm, *own)
+
+
+def has_norm_mark(spec: ModelSpec, scalars: Sequence[float]) -> bool:
+    return not spec.param_groups and len(scalars) >= NORM_SCALARS and scalars[0] == NORM_MARK
+
+
+def fit_block(layout: Layout, block: int, scalars: tuple[float, ...]) -> bool:
+    """Return whether the block can have this many scalars."""
+    count = len(with_norm(layout.spec, scalars, NO_NORM)) if scalars else 0
+    return count in (len(first_scalars(layout, block)), per_tensor_count(layout, block))
+
+
+def are_valid(spec: ModelSpec, scalars: tuple[float, ...]) -> bool:
+    """Return whether the norm and the counts of updates among a block's scalars are valid."""
+    if not spec.param_groups:
+        return not has_norm_mark(spec, scalars) or is_norm(scalars[1])
     return is_norm(scalars[0]) and all(0 <= count < STEP_MAX and count == int(count) for count in scalars[1:])
 
 
@@ -53,10 +88,14 @@ def update_block(
         norm: The norm of the entire model's mean gradient, which is used for clipping if the plan sets `max_grad_norm`.
             It is negative if no norm is available.
     """
-    edges, groups = layout.spans_in(block)
-    divisor = update.count
+    spec, divisor = layout.spec, update.count
     if plan.max_grad_norm is not None and norm >= 0:
         divisor *= clip_divisor(norm, plan.max_grad_norm)
+    if not spec.param_groups:
+        rate, scalars = group_rate(spec, plan, 0, update.learning_rate), with_norm(spec, update.scalars, NO_NORM)
+        update = replace(update, count=divisor, learning_rate=rate, scalars=scalars)
+        return with_norm(spec, _update_ungrouped(layout, block, update, absent, (plan.groups or spec.groups)[0]), norm)
+    edges, groups = layout.spans_in(block)
     counts, stop = list(update.scalars[1:]), 0
     treatments = list(zip(groups, counts, strict=True))
     # Adjacent tensors with the same parameter group and update count are updated in one call.
@@ -69,14 +108,25 @@ def update_block(
             floats(sliced(update.gradient, part), update.out[part])
         else:
             group, updates = alike
-            plan.groups[group].update_tensor(_part(update, part, divisor), int(updates))
+            own = _part(update, part, divisor)
+            if update.learning_rate is not None:
+                own.learning_rate = group_rate(spec, plan, group, update.learning_rate)
+            plan.groups[group].update_tensor(own, int(updates))
             counts[start:stop] = [updates + 1] * (stop - start)
     return norm, *counts
 
 
-def update_ungrouped(layout: Layout, block: int, update: Update, absent: int = 0) -> tuple[float, ...]:
-    """Like `update_block`, for a model without parameter groups."""
+def update_plainly(layout: Layout, block: int, update: Update) -> tuple[float, ...]:
+    """Like `update_block`, for a step of a model without parameter groups that has no plan and all its tensors."""
     optimizer = layout.spec.optimizer
+    if len(update.scalars) == len(optimizer.scalars):
+        return optimizer.update(update)
+    return update_block(layout, block, update, StepPlan(), 0, NO_NORM)
+
+
+def _update_ungrouped(
+    layout: Layout, block: int, update: Update, absent: int, optimizer: OptimizerSpec
+) -> tuple[float, ...]:
     if not absent and len(update.scalars) == len(optimizer.scalars):
         return optimizer.update(update)
     by_tensor = scalars_by_tensor(layout, block, update.scalars)
@@ -92,7 +142,7 @@ def update_ungrouped(layout: Layout, block: int, update: Update, absent: int = 0
 
 
 def scalars_by_tensor(layout: Layout, block: int, scalars: tuple[float, ...]) -> list[tuple[float, ...]]:
-    """Return the optimizer's scalars for each tensor of a block without parameter groups. Pass no clocks."""
+    """Return the optimizer's scalars per tensor of a block without parameter groups. Pass no norm and no clocks."""
     size, cohorts, positions = len(layout.spec.optimizer.scalars), layout.cohorts_in(block), layout.tensors_in(block)
     places: Sequence[int] = range(len(positions))
     if len(scalars) == size * len(cohorts):
@@ -114,8 +164,9 @@ def per_tensor_count(layout: Layout, block: int) -> int:
     return len(layout.spec.optimizer.scalars) * len(layout.tensors_in(block)) + clocks.count(layout.spec)
 
 
-def is_per_tensor(layout: Layout, block: int, count: int) -> bool:
-    """Return whether a block with `count` scalars has left the form that it had before its first update."""
+def is_per_tensor(layout: Layout, block: int, scalars: tuple[float, ...]) -> bool:
+    """Return whether the optimizer's scalars have left the form that they had before the block's first update."""
+    count = len(with_norm(layout.spec, scalars, NO_NORM))
     return count != len(first_scalars(layout, block)) and count == per_tensor_count(layout, block)
 
 

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import Problem, Reason, Refusal, invalid, refuse_problems
-from paramserver.model.spec import ModelSpec, rate_problems
+from paramserver.model.spec import Mode, ModelSpec, rate_problems
 from paramserver.numerics.optimizers.interface import OptimizerSpec, decimal
 from paramserver.numerics.types import float32
 from paramserver.v1 import paramserver_pb2 as pb
@@ -41,6 +41,13 @@ class StepPlan:
     """The names of the objects, such as a scheduler, whose state each rank stores on the servers with the step."""
     table_rates: tuple[float, ...] = ()
     """The learning rate of each embedding table, or FOLLOWS. An empty tuple means FOLLOWS for every table."""
+    explicit_rates: tuple[int, ...] = ()
+    """The groups for which the push names the spec's own learning rate, so that `group_rate` keeps it."""
+
+    @property
+    def changes_update(self) -> bool:
+        """Whether the plan has hyperparameters or clipping, which the update of a dense block needs."""
+        return bool(self.groups) or self.max_grad_norm is not None
 
     def validate(self) -> list[Problem]:
         problems = [
@@ -62,15 +69,16 @@ def encode_plan(plan: StepPlan) -> bytes:
     numbers = [value + 0.0 for group in plan.groups for value in group.numbers().values()]
     message = pb.StepPlan(hyperparameters=numbers, max_grad_norm=plan.max_grad_norm or 0.0, tracked=plan.tracked)
     message.table_rates.extend(rate + 0.0 for rate in plan.table_rates)
+    message.explicit_rates.extend(plan.explicit_rates)
     return message.SerializeToString()
 
 
 def decode_plan(data: bytes, spec: ModelSpec) -> StepPlan:
-    """Decode a plan. If it has no hyperparameters, take them from the spec.
+    """Decode a plan. If it has no hyperparameters, take those of the spec's parameter groups.
 
     Raises `Refusal` if the plan is invalid or does not match the model.
     """
-    plan = _decoded(data, spec.optimizer.__class__, len(spec.param_groups))
+    plan = _decoded(data, spec.optimizer.__class__, len(spec.groups))
     if len(plan.table_rates) not in (0, len(spec.tables)):
         raise invalid("table_rates", f"one rate for each of {len(spec.tables)} tables", len(plan.table_rates))
     return plan if plan.groups or not spec.param_groups else replace(plan, groups=spec.param_groups)
@@ -87,41 +95,65 @@ def _decoded(data: bytes, kind: type[OptimizerSpec], groups: int) -> StepPlan:
     numbers, size = list(message.hyperparameters), len(template)
     if len(numbers) not in (0, groups * size):
         raise invalid("plan", f"{size} hyperparameters for each of {groups} groups", f"{len(numbers)} numbers")
-    if message.max_grad_norm and not groups:
-        raise invalid("max_grad_norm", "a model with parameter groups", "a model without them")
+    if len(message.explicit_rates) > groups or any(group >= groups for group in message.explicit_rates):
+        raise invalid("explicit_rates", f"indexes of {groups} groups", "other numbers")
     rows = (dict(zip(template, numbers[at : at + size], strict=True)) for at in range(0, len(numbers), size))
     plan = StepPlan(
-        tuple(map(kind.of, rows)), message.max_grad_norm or None, message.tracked, tuple(message.table_rates)
+        groups=tuple(map(kind.of, rows)),
+        max_grad_norm=message.max_grad_norm or None,
+        tracked=message.tracked,
+        table_rates=tuple(message.table_rates),
+        explicit_rates=tuple(message.explicit_rates),
     )
     refuse_problems(plan.validate())
     return plan
+
+
+def group_rate(spec: ModelSpec, plan: StepPlan, group: int, changed: float | None) -> float:
+    """Return the learning rate of a parameter group for one step (S11 rate-by-step).
+
+    `changed` is the model's rate for this step if `set_learning_rate` has set one, and otherwise None. A rate that the
+    push names is used unchanged. Otherwise, the group's rate in the spec changes in proportion to the model's rate.
+    """
+    own = spec.groups[group].learning_rate
+    pushed = plan.groups[group].learning_rate if plan.groups else own
+    if changed is None or pushed != own or group in plan.explicit_rates:
+        return pushed
+    return _in_proportion(own, spec.optimizer.learning_rate, changed)
+
+
+def scales_groups(spec: ModelSpec) -> bool:
+    """Return whether `set_learning_rate` needs `group_rate`, because the model's pushes have learning rates."""
+    return bool(spec.param_groups) and spec.mode is not Mode.ROUNDS
 
 
 def table_rates(spec: ModelSpec, plan: StepPlan, changed: float | None) -> list[float]:
     """Return the learning rate of each embedding table for one step.
 
     If `plan.table_rates` gives a rate for a table, that rate is used unchanged. Otherwise the table's rate starts from
-    its value in the spec, and changes in proportion to the model's rate. For example, if the model's rate has dropped
+    its value in the spec, and changes in proportion to the first group's rate. For example, if that rate has dropped
     from 0.1 to 0.05, a table with a rate of 0.4 gets 0.2.
 
-    `changed` is the model's rate for this step if `set_learning_rate` has set one, and otherwise None.
+    `changed` is as in `group_rate`.
     """
-    first = (spec.param_groups or (spec.optimizer,))[0].learning_rate
-    now = changed if changed is not None else plan.groups[0].learning_rate if plan.groups else first
-
-    def following(own: float) -> float:
-        if own == first:
-            return now
-        return min(float32(own * (now / first)), FLOAT32_MAX) if first else own
-
+    first, now = spec.groups[0].learning_rate, group_rate(spec, plan, 0, changed)
     given = plan.table_rates or (FOLLOWS,) * len(spec.tables)
-    pairs = zip(spec.tables, given, strict=True)
-    return [following(table.optimizer.learning_rate) if rate == FOLLOWS else rate for table, rate in pairs]
+    return [
+        _in_proportion(table.optimizer.learning_rate, first, now) if rate == FOLLOWS else rate
+        for table, rate in zip(spec.tables, given, strict=True)
+    ]
+
+
+def _in_proportion(own: float, first: float, now: float) -> float:
+    """Return what the rate `own` becomes when the rate that it follows has changed from `first` to `now`."""
+    if own == first:
+        return now
+    return min(float32(own * (now / first)), FLOAT32_MAX) if first else own
 
 
 def disagreement(spec: ModelSpec, step: int, plans: Mapping[int, bytes]) -> Refusal:
     """Return the error for two ranks whose plans differ. `plans` maps both ranks to their encoded plans."""
-    (low, one), (high, other) = ((rank, _fields(decode_plan(data, spec))) for rank, data in sorted(plans.items()))
+    (low, one), (high, other) = ((rank, _fields(spec, decode_plan(data, spec))) for rank, data in sorted(plans.items()))
     field = next((name for name in one if one[name] != other[name]), "plan")
     return Refusal(
         Reason.CONFLICT,
@@ -129,14 +161,19 @@ def disagreement(spec: ModelSpec, step: int, plans: Mapping[int, bytes]) -> Refu
         f"{other.get(field)}; the step was not applied",
         condition=Condition.RANKS_DISAGREE,
         field=field,
-        hint="use the same settings on every rank; if one was restarted, restore its scheduler with optimizer.track()",
+        hint="use the same settings on every rank; if one was restarted, it must restore the state of its schedule, "
+        "for example with track()",
     )
 
 
-def _fields(plan: StepPlan) -> dict[str, object]:
+def _fields(spec: ModelSpec, plan: StepPlan) -> dict[str, object]:
     fields: dict[str, object] = {"the tracked objects": plan.tracked or "none", "max_grad_norm": plan.max_grad_norm}
     fields["table_rates"] = [None if rate == FOLLOWS else decimal(rate) for rate in plan.table_rates] or "none"
-    for index, group in enumerate(plan.groups):
+    groups = plan.groups or spec.groups
+    labels = [f" of parameter group {index}" for index in range(len(groups))] if len(groups) > 1 else [""]
+    for label, group in zip(labels, groups, strict=True):
         for name, value in group.numbers().items():
-            fields[f"{name} of parameter group {index}"] = value if isinstance(value, bool) else decimal(value)
+            fields[name + label] = value if isinstance(value, bool) else decimal(value)
+    for index, label in enumerate(labels):
+        fields[f"whether to pass learning_rate{label}"] = "passed it" if index in plan.explicit_rates else "omitted it"
     return fields

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING
 from paramserver.common.errors import Problem, shown
 from paramserver.common.listing import either
 from paramserver.common.names import NAME_CHARACTERS_MAX, name_problems
+from paramserver.numerics.optimizers.sgd import Sgd
 from paramserver.numerics.types import BLOCK_BYTES_MAX, RANKS_MAX, Codec, GradientCodec, float32
 
 if TYPE_CHECKING:
@@ -246,7 +247,8 @@ class ModelSpec:
     param_groups: tuple[OptimizerSpec, ...] = ()
     """The hyperparameters of each parameter group, which a push may override.
 
-    If this is empty, `optimizer` updates all tensors, and only its learning rate can change.
+    If this is empty, `optimizer` is the only group. Such a model stores its optimizer's scalars in a shorter form
+    (`grouped_update.py`), and accepts the same calls.
     """
     staleness: int = 0
     """In SSP mode, the number of steps by which a rank may be ahead of the slowest rank."""
@@ -258,6 +260,28 @@ class ModelSpec:
     """Whether a model named `OWNER.buffers` or `OWNER.N` belongs to `OWNER` (`ownership.py`). None is no record."""
     card: str = field(default="", kw_only=True, compare=False, repr=False)
     """JSON that states what the weights mean, such as the class names (M7 model-card). It is empty for most models."""
+
+    @property
+    def groups(self) -> tuple[OptimizerSpec, ...]:
+        """The hyperparameters of each group, of which there is at least one."""
+        return self.param_groups or (self.optimizer,)
+
+    @property
+    def has_own_groups(self) -> bool:
+        """Whether the parameter groups state more than `optimizer` does."""
+        return self.groups != (self.optimizer,)
+
+    @property
+    def has_rate_of_table(self) -> bool:
+        """Whether the model consists of tables alone, and `optimizer` only holds the learning rate of one of them."""
+        return not self.tensors and any(self.optimizer == Sgd(one.optimizer.learning_rate) for one in self.tables)
+
+    def in_form_of(self, stored: ModelSpec) -> ModelSpec:
+        """Return this spec with a single parameter group or with none, as `stored` has, if both mean the same."""
+        needs_groups = self.has_own_groups or any(one.buffer or one.aliases for one in self.tensors)
+        if needs_groups or self.mode is Mode.PUBLISHED:
+            return self
+        return replace(self, param_groups=self.groups if stored.param_groups else ())
 
     @property
     def cohorts(self) -> dict[str, int]:

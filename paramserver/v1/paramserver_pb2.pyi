@@ -2331,6 +2331,7 @@ class StepPlan(google.protobuf.message.Message):
     HYPERPARAMETERS_FIELD_NUMBER: builtins.int
     MAX_GRAD_NORM_FIELD_NUMBER: builtins.int
     TRACKED_FIELD_NUMBER: builtins.int
+    EXPLICIT_RATES_FIELD_NUMBER: builtins.int
     TABLE_RATES_FIELD_NUMBER: builtins.int
     max_grad_norm: builtins.float
     """0 disables gradient clipping."""
@@ -2339,7 +2340,13 @@ class StepPlan(google.protobuf.message.Message):
     @property
     def hyperparameters(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
         """The hyperparameters of each parameter group in turn. Within a group, they have the order of the optimizer's
-        parameters.
+        parameters. A model without parameter groups counts as one group.
+        """
+
+    @property
+    def explicit_rates(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """The groups for which the push names the learning rate of the model's spec. In any other group, that rate stands for
+        the model's current rate, which SetLearningRate may have changed.
         """
 
     @property
@@ -2352,9 +2359,10 @@ class StepPlan(google.protobuf.message.Message):
         hyperparameters: collections.abc.Iterable[builtins.float] | None = ...,
         max_grad_norm: builtins.float = ...,
         tracked: builtins.str = ...,
+        explicit_rates: collections.abc.Iterable[builtins.int] | None = ...,
         table_rates: collections.abc.Iterable[builtins.float] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["hyperparameters", b"hyperparameters", "max_grad_norm", b"max_grad_norm", "table_rates", b"table_rates", "tracked", b"tracked"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["explicit_rates", b"explicit_rates", "hyperparameters", b"hyperparameters", "max_grad_norm", b"max_grad_norm", "table_rates", b"table_rates", "tracked", b"tracked"]) -> None: ...
 
 global___StepPlan = StepPlan
 
@@ -6005,6 +6013,7 @@ class CreateShard(google.protobuf.message.Message):
     number `part` of every table.
     `revised` is set only in snapshots, and means that a ReviseTables command has been applied. So is `omits`, which means
     that an update has omitted a tensor, although the model has no parameter groups, and `checks_room` (see ReviseTables).
+    `has_plans` means that such a model has had an update with hyperparameters or clipping.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -6023,6 +6032,7 @@ class CreateShard(google.protobuf.message.Message):
     CHECKS_ROOM_FIELD_NUMBER: builtins.int
     OMITS_FIELD_NUMBER: builtins.int
     HAS_RUNS_FIELD_NUMBER: builtins.int
+    HAS_PLANS_FIELD_NUMBER: builtins.int
     model: builtins.int
     generation: builtins.int
     first_block: builtins.int
@@ -6035,6 +6045,7 @@ class CreateShard(google.protobuf.message.Message):
     checks_room: builtins.bool
     omits: builtins.bool
     has_runs: builtins.bool
+    has_plans: builtins.bool
     @property
     def spec(self) -> global___ModelSpec: ...
     @property
@@ -6056,9 +6067,10 @@ class CreateShard(google.protobuf.message.Message):
         checks_room: builtins.bool = ...,
         omits: builtins.bool = ...,
         has_runs: builtins.bool = ...,
+        has_plans: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["edits", b"edits", "spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "checks_room", b"checks_room", "edits", b"edits", "first_block", b"first_block", "generation", b"generation", "has_runs", b"has_runs", "model", b"model", "omits", b"omits", "part", b"part", "parts", b"parts", "placement_epoch", b"placement_epoch", "revised", b"revised", "spec", b"spec", "stride", b"stride"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "checks_room", b"checks_room", "edits", b"edits", "first_block", b"first_block", "generation", b"generation", "has_plans", b"has_plans", "has_runs", b"has_runs", "model", b"model", "omits", b"omits", "part", b"part", "parts", b"parts", "placement_epoch", b"placement_epoch", "revised", b"revised", "spec", b"spec", "stride", b"stride"]) -> None: ...
 
 global___CreateShard = CreateShard
 

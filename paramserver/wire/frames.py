@@ -42,9 +42,10 @@ NEXT_WEIGHTS_PART = 255
 Some blocks in such a checkpoint had already applied the step. For each of those blocks, this part holds the weights
 after the step. It is sent after the block's other parts.
 """
-SCALARS_MAX = 2 * BLOCK_TENSORS_MAX + RANKS_MAX
+SCALARS_MAX = 2 + 2 * BLOCK_TENSORS_MAX + RANKS_MAX
 """The most scalars that a block stores alongside its arrays. With parameter groups, it stores a norm and a count per
-tensor, and without them up to two scalars per tensor. In asynchronous training, it also stores a clock per rank.
+tensor. Without them, it stores up to two scalars for the norm and two per tensor. In asynchronous training, it also
+stores a clock per rank.
 """
 IDENTITY_BYTES = 16
 """The length of a cluster id."""

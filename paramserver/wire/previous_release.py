@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any
 
+from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.runs import Run
 
 FEATURES = frozenset(
@@ -52,9 +53,18 @@ NODE_STATUS: dict[str, Any] = {"can_rebalance": True}
 """Fields of `NodeStatus`. Without them, the metadata group's leader rejects a rebalance."""
 DIRECTORY: dict[str, Any] = {"repeats": True}
 """Fields of `Directory`. Without them, a server that is cut off trusts its access tokens forever."""
+NEEDS_GROUPS = ("hyperparameters for each of 0 groups", "a model with parameter groups")
+"""The ends of what a leader expects when it rejects a plan because the model has no parameter groups."""
 BUNDLE_BLOCKS_MAX = 16
 BUNDLE_BYTES_MAX = 3 << 20
 """The limits of an asynchronous push that a leader logs in one entry, counting dense blocks as float32."""
+
+
+def without_explicit_rates(plan: bytes) -> bytes:
+    """Return a valid plan as a worker of 0.12.0 encodes it, so that it can share a step with today's workers."""
+    message = pb.StepPlan.FromString(plan)
+    message.ClearField("explicit_rates")
+    return message.SerializeToString()
 
 
 def single_blocks(run: Run, numbers: Sequence[int], *, bundle: bool) -> list[Run]:
@@ -63,8 +73,9 @@ def single_blocks(run: Run, numbers: Sequence[int], *, bundle: bool) -> list[Run
     `numbers` has the number of each block. With `bundle`, the frames share one log entry (`PushHeader.bundled`). That
     needs `Reply.bundles`, and a run within the limits of a bundle. A run with a position must be a bundle.
     """
+    plan = without_explicit_rates(run.plan)
     frames = [
-        replace(run, block=number, blocks=(block,), bundled=bundle, position=b"", base_version=None)
+        replace(run, block=number, blocks=(block,), plan=plan, bundled=bundle, position=b"", base_version=None)
         for number, block in zip(numbers, run.blocks, strict=True)
     ]
     frames[0].base_version = run.base_version

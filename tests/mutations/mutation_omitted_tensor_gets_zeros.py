@@ -13,5 +13,5 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    update = grouped_update.update_ungrouped
-    monkeypatch.setattr(grouped_update, "update_ungrouped", lambda *arguments: update(*arguments[:3]))
+    update = grouped_update._update_ungrouped
+    monkeypatch.setattr(grouped_update, "_update_ungrouped", lambda *given: update(*given[:3], 0, given[4]))

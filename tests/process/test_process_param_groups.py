@@ -44,17 +44,9 @@ def test_leader_kill_between_sum_and_apply_changes_nothing(cluster):
 
 
 def test_misuse_of_parameter_groups_is_rejected(cluster):
-    """A plain model rejects options that need groups. A grouped model rejects `set_learning_rate` and invalid
-    values.
-    """
+    """A model rejects invalid hyperparameters, and can still make its step."""
     with paramserver.connect(cluster.endpoints) as client:
-        with pytest.raises(errors.InvalidArgument, match="hyperparameters needs parameter groups"):
-            plain(client, "plain").push_pull(GRADIENTS, hyperparameters={"lr": 0.1})
-        with pytest.raises(errors.InvalidArgument, match="max_grad_norm needs parameter groups"):
-            client.model("plain", max_grad_norm=1.0)
         model = grouped(client, "rejecting")
-        with pytest.raises(errors.FailedPrecondition, match="hyperparameters are sent with each push"):
-            model.set_learning_rate(0.1)
         for wrong, pattern in (({"lr": -1}, "finite number >= 0"), ({"beta1": 0}, "no 'beta1'"), ([{}], "2 parameter")):
             with pytest.raises(errors.InvalidArgument, match=pattern):
                 model.push_pull(GRADIENTS, hyperparameters=wrong)

@@ -5,7 +5,7 @@ An invalid argument raises InvalidArgument. The message names the argument, the 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping, Sequence, Sized
 from typing import Any, Literal, TypeAlias
 
 from paramserver.errors import InvalidArgument
@@ -15,7 +15,7 @@ from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import RANKS_MAX
 from paramserver.worker.device.arrays import array_of
 from paramserver.worker.push.initial_values import Initial
-from paramserver.worker.types.spec import Shapes, Spec, check_mode, check_name
+from paramserver.worker.types.spec import Shapes, Spec, check_mode, check_name, unnamed_arrays
 
 SERVERS_MAX = 1024
 VERSION_MAX = 2**62 - 1
@@ -41,6 +41,12 @@ def parse_servers(servers: str | Sequence[str]) -> tuple[str, ...]:
 def given_fields(**fields: Any) -> dict[str, Any]:
     """Return the keyword arguments that are not None."""
     return {field: value for field, value in fields.items() if value is not None}
+
+
+def check_initial(initial: object) -> None:
+    """Raise InvalidArgument if the initial values are neither named arrays nor a function."""
+    if initial is not None and not callable(initial) and not isinstance(initial, Mapping):
+        raise unnamed_arrays("initial", initial)
 
 
 def shapes_of(initial: Mapping[str, Any]) -> Shapes:
@@ -74,7 +80,7 @@ def _spec_of(name: str, tensors: Shapes | Spec | None, given: dict[str, Any], in
             raise InvalidArgument(f"model {name!r}: {fields} passed together with a Spec", "they are part of the Spec")
         return tensors
     tables = given.get("tables")
-    if tables and not tensors:
+    if tables and (tensors is None or (isinstance(tensors, Sized) and not len(tensors))):
         # This model has only tables. It still gets an optimizer of its own, which has no tensors to update but whose
         # rate `set_learning_rate` changes.
         first = next(iter(tables.values())) if isinstance(tables, Mapping) else None
@@ -82,7 +88,8 @@ def _spec_of(name: str, tensors: Shapes | Spec | None, given: dict[str, Any], in
         return Spec({}, **{"optimizer": sgd(rate), **given})
     if tensors is None:
         if given or initial is not None:
-            raise InvalidArgument(f"model {name!r}: {fields or 'initial values'} without tensors", "pass `tensors`")
+            hint = "pass `tensors`, or `initial` as a dictionary of arrays; to open an existing model, omit the others"
+            raise InvalidArgument(f"model {name!r}: {fields or 'initial values'} without tensors", hint)
         return None
     if "optimizer" not in given:
         raise InvalidArgument(f"model {name!r}: no optimizer", "pass one, such as paramserver.sgd(0.1)")

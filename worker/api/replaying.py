@@ -14,7 +14,7 @@ import numpy as np
 
 from paramserver.common.listing import shortened
 from paramserver.errors import InvalidArgument
-from paramserver.model.grouped_update import first_scalars, update_block, update_ungrouped
+from paramserver.model.grouped_update import first_scalars, update_block
 from paramserver.model.layout import Layout
 from paramserver.model.plan import StepPlan
 from paramserver.model.round_buffers import SentBuffers, average
@@ -122,10 +122,7 @@ def replay(
                     out=after.flat[place],
                     slots_out=slots,
                 )
-                if model.param_groups:
-                    state[block] = slots, update_block(layout, block, update, StepPlan(model.param_groups), 0, NO_NORM)
-                else:
-                    state[block] = slots, update_ungrouped(layout, block, update)
+                state[block] = slots, update_block(layout, block, update, StepPlan(model.groups), 0, NO_NORM)
         weights = after
         weights.version = number + 1
     weights.versions = (weights.version,) * layout.blocks

@@ -112,7 +112,7 @@ def suggested(found: ModelSpec, asked: ModelSpec) -> str | None:
 
 
 def adopted(found: ModelSpec, asked: ModelSpec) -> ModelSpec:
-    """Return `asked` with the order of the existing tables, and with what their members have inherited."""
+    """Return `asked` with the model's stored form, its order of tables, and what their members have inherited."""
     there, tables = {table.name: table for table in found.tables}, []
     for table in asked.tables:
         old = there.get(table.name, table)
@@ -124,7 +124,8 @@ def adopted(found: ModelSpec, asked: ModelSpec) -> ModelSpec:
             table = replace(table, members=tuple(members))
         tables.append(table)
     order = {name: at for at, name in enumerate(there)}
-    return replace(asked, tables=tuple(sorted(tables, key=lambda table: order.get(table.name, len(order)))))
+    tables.sort(key=lambda table: order.get(table.name, len(order)))
+    return replace(asked.in_form_of(found), tables=tuple(tables))
 
 
 def _comparable(found: ModelSpec, asked: ModelSpec) -> bool:
@@ -134,14 +135,9 @@ def _comparable(found: ModelSpec, asked: ModelSpec) -> bool:
     if found.param_groups and asked.param_groups and not isinstance(found.optimizer, Replace):
         if found.optimizer.kind == asked.optimizer.kind:
             same = replace(same, optimizer=asked.optimizer, param_groups=asked.param_groups)
-    if _has_rate_of_table(found) and _has_rate_of_table(asked):
+    if found.has_rate_of_table and asked.has_rate_of_table:
         same = replace(same, optimizer=asked.optimizer)
     return same == asked
-
-
-def _has_rate_of_table(spec: ModelSpec) -> bool:
-    """Return whether the model consists of tables alone, and takes its learning rate from one of them."""
-    return not spec.tensors and any(spec.optimizer == sgd(one.optimizer.learning_rate) for one in spec.tables)
 
 
 def differs(found: ModelSpec, asked: ModelSpec) -> bool:
@@ -193,6 +189,7 @@ def _repeats(found: ModelSpec, change: Declared) -> bool:
 
 def revision_for(found: ModelSpec, asked: ModelSpec, changes: Sequence[Declared]) -> Revision | None:
     """Return the revision that gives the script its model, or None if no change is due. Raises InvalidArgument."""
+    asked = asked.in_form_of(found)
     if not changes:
         # Without a change, only the way in which tables share storage may differ.
         with contextlib.suppress(InvalidArgument):

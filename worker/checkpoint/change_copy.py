@@ -20,9 +20,10 @@ import numpy as np
 from paramserver.errors import FailedPrecondition, InvalidArgument, RankTaken
 from paramserver.model import clocks
 from paramserver.model.companions import EPOCHS
-from paramserver.model.grouped_update import first_scalars, joined_scalars, scalars_by_tensor
+from paramserver.model.grouped_update import first_scalars, joined_scalars, scalars_by_tensor, with_norm
 from paramserver.model.layout import Layout
 from paramserver.model.spec import ModelSpec
+from paramserver.numerics.norms import NO_NORM
 from paramserver.numerics.tables.keys import member_numbers
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.tables.spec import TableSpec
@@ -170,7 +171,7 @@ def _by_name(layout: Layout, block: int, row: tuple[float, ...]) -> dict[str, tu
     )
     if layout.spec.param_groups:
         return {name: (count,) for name, count in zip(names, scalars[1:], strict=True)}
-    return dict(zip(names, scalars_by_tensor(layout, block, scalars), strict=True))
+    return dict(zip(names, scalars_by_tensor(layout, block, with_norm(layout.spec, scalars, NO_NORM)), strict=True))
 
 
 def _table(revision: Revision, spec: TableSpec, saved: Checkpoint) -> SavedTable:

@@ -37,11 +37,19 @@ from paramserver.common.checksum import digest
 from paramserver.common.listing import listed
 from paramserver.errors import CheckpointError
 from paramserver.errors import NonFinite as NonFiniteError
-from paramserver.model import history
+from paramserver.model import clocks, history
 from paramserver.model.clocks import Clocks
 from paramserver.model.fragments import names_of
-from paramserver.model.grouped_update import first_scalars, is_per_tensor, per_tensor_count
+from paramserver.model.grouped_update import (
+    NORM_SCALARS,
+    first_scalars,
+    has_norm_mark,
+    is_per_tensor,
+    joined_scalars,
+    per_tensor_count,
+)
 from paramserver.model.layout import Layout
+from paramserver.model.plan import scales_groups
 from paramserver.model.spec import Mode, ModelSpec, NonFinite, Reduction, TensorSpec, rate_problems
 from paramserver.numerics.optimizers import KINDS, OptimizerSpec
 from paramserver.numerics.tables.spec import TableSpec
@@ -104,8 +112,11 @@ class Checkpoint:
 
     def scalar_rows(self) -> list[tuple[float, ...]]:
         """Return the scalars of each block, without the padding."""
-        counts = _scalar_counts(Layout(self.spec), self.per_tensor)
-        return [tuple(self.scalars[block, :count].tolist()) for block, count in enumerate(counts)]
+        rows = []
+        for block, count in enumerate(_scalar_counts(Layout(self.spec), self.per_tensor)):
+            row = self.scalars[block].tolist()
+            rows.append(tuple(row[: count + NORM_SCALARS * has_norm_mark(self.spec, row)]))
+        return rows
 
     @property
     def nbytes(self) -> int:
@@ -131,7 +142,20 @@ def padded(rows: Sequence[tuple[float, ...]]) -> npt.NDArray[np.float64]:
 
 def per_tensor_in(layout: Layout, rows: Sequence[tuple[float, ...]]) -> Runs:
     """Return the value of `Checkpoint.per_tensor` for the scalars of all blocks."""
-    return runs_of(block for block, row in enumerate(rows) if is_per_tensor(layout, block, len(row)))
+    return runs_of(block for block, row in enumerate(rows) if is_per_tensor(layout, block, row))
+
+
+def with_updates(checkpoint: Checkpoint, updates: Sequence[float]) -> Checkpoint:
+    """Return a new checkpoint with the scalars of tensors that have had these numbers of updates."""
+    spec, layout, rows = checkpoint.spec, Layout(checkpoint.spec), []
+    for block, row in enumerate(checkpoint.scalar_rows()):
+        counts = [updates[at] for at in layout.tensors_in(block)]
+        if spec.param_groups:
+            own = (row[0], *counts)
+        else:
+            own = joined_scalars(layout, block, [spec.optimizer.scalars_after(int(count)) for count in counts])
+        rows.append((*own, *clocks.split(spec, row)[1]))
+    return replace(checkpoint, scalars=padded(rows), per_tensor=per_tensor_in(layout, rows))
 
 
 def _scalar_counts(layout: Layout, per_tensor: Runs) -> list[int]:
@@ -140,6 +164,15 @@ def _scalar_counts(layout: Layout, per_tensor: Runs) -> list[int]:
         per_tensor_count(layout, block) if block in longer else len(first_scalars(layout, block))
         for block in range(layout.blocks)
     ]
+
+
+def _scalar_columns(layout: Layout, per_tensor: Runs, said: Mapping[str, Any]) -> int:
+    """Return the width of a file's scalars. The file states it if some rows begin with a norm's mark."""
+    least = max(_scalar_counts(layout, per_tensor), default=0)
+    columns = said.get("scalar_columns", least)
+    if type(columns) is not int or not least <= columns <= least + NORM_SCALARS:
+        raise CheckpointError("invalid number of scalars", "the file is corrupt")
+    return columns
 
 
 def weights_of(checkpoint: Checkpoint) -> Arrays:
@@ -186,10 +219,12 @@ def packed(checkpoint: Checkpoint) -> tuple[Arrays, str]:
         text |= {"version": version, "table_updates": [table.updates for table in checkpoint.tables]}
     if checkpoint.spec.needs_history:
         text["version"] = 8
-    if any(table.drops for table in checkpoint.spec.tables):
+    if any(table.drops for table in checkpoint.spec.tables) or (checkpoint.rates and scales_groups(checkpoint.spec)):
         text["version"] = 9
     if checkpoint.per_tensor:
         text |= {"version": 9, "per_tensor": [list(run) for run in checkpoint.per_tensor]}
+    if any(has_norm_mark(checkpoint.spec, row) for row in checkpoint.scalars[:, :NORM_SCALARS].tolist()):
+        text |= {"version": 9, "scalar_columns": checkpoint.scalars.shape[1]}
     if checkpoint.part_clocks:
         text["part_clocks"] = [list(one) for one in checkpoint.part_clocks]
     for table in (one for stored in checkpoint.tables for one in stored.with_members):
@@ -265,7 +300,7 @@ def unpacked(arrays: Mapping[str, npt.NDArray[Any]], text: str) -> Checkpoint:
         expected |= {f"{OPTIMIZER}{name}/{t.name}": (t.shape, FLOAT) for t in trained}
     if any(first + count > layout.blocks for first, count in per_tensor):
         raise CheckpointError("invalid blocks with scalars per tensor", "the file is corrupt")
-    powers = np.zeros((layout.blocks, max(_scalar_counts(layout, per_tensor), default=0)), np.float64)
+    powers = np.zeros((layout.blocks, _scalar_columns(layout, per_tensor, said)), np.float64)
     if powers.size:
         expected[SCALARS] = (powers.shape, np.dtype("<f8"))
     expected |= {f"{STATE}{at}": ((owner[3],), np.dtype(np.uint8)) for at, owner in enumerate(owners)}

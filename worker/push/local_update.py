@@ -192,7 +192,7 @@ class LocalStep:
         """
         layout, spec = self._layout, self._layout.spec
         if total.values is None or (norm == SKIPPED and not layout.holds_buffers(block)):
-            scalars = (norm, *before.scalars[1:]) if spec.param_groups else before.scalars
+            scalars = grouped_update.with_norm(spec, before.scalars, norm)
             return BlockState(reply.version, before.weights, before.slots, scalars)
         update = Update(
             weights=before.weights,
@@ -205,11 +205,8 @@ class LocalStep:
             learning_rate=reply.learning_rate,
         )
         with np.errstate(all="ignore"):
-            if spec.param_groups:
-                plan = decode_plan(self._plan, spec)
-                scalars = grouped_update.update_block(layout, block, update, plan, total.absent, norm)
-            else:
-                scalars = grouped_update.update_ungrouped(layout, block, update, total.absent)
+            plan = decode_plan(self._plan, spec)
+            scalars = grouped_update.update_block(layout, block, update, plan, total.absent, norm)
         return BlockState(reply.version, update.out, before.slots, scalars)
 
     def _accept(self, block: int, state: BlockState) -> bool:

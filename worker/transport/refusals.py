@@ -6,6 +6,7 @@ from paramserver import errors
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire import previous_release
 
 
 class LeaseGone(errors.FailedPrecondition):
@@ -80,6 +81,11 @@ def _exception(refusal: Refusal) -> errors.ParameterServerError:
                 "the push omits a tensor that shares a block with another, and a server would change that tensor: it "
                 "runs an older version",
                 "upgrade all servers; until then push every tensor, or use a model with parameter groups",
+            )
+        case Reason.INVALID if refusal.expected.endswith(previous_release.NEEDS_GROUPS):
+            return _older_server(
+                "a server cannot apply hyperparameters or max_grad_norm to this model: it runs an older version",
+                "upgrade all servers; until then use set_learning_rate() and clip_norm=",
             )
         case Reason.GONE:
             return errors.Gone(_cause(refusal), refusal.hint, version=refusal.version)

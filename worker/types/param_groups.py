@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from numbers import Real
@@ -23,7 +24,7 @@ The first form is `{"params": [names], hyperparameter: value, ...}`. The second 
 Hyperparameters: TypeAlias = Mapping[str, Any] | Sequence[Mapping[str, Any] | OptimizerSpec]
 """`{hyperparameter: value}` for all groups, or one such mapping per group."""
 
-CREATE_WITH_GROUPS = "create the model with param_groups= (an empty list makes one group), or under a new name"
+_RATE_NAMES = frozenset({"learning_rate", "lr"})
 
 
 def grouped(
@@ -98,25 +99,53 @@ def plan_of(spec: ModelSpec, base: StepPlan, hyperparameters: Hyperparameters | 
             f"max_grad_norm clips the mean gradient of a step, but model {spec.name!r} trains in rounds",
             "pass clip_norm=, which clips each member's contribution",
         )
-    if not spec.param_groups:
-        if hyperparameters is not None or base.max_grad_norm is not None:
-            what = "max_grad_norm" if hyperparameters is None else "hyperparameters"
-            raise InvalidArgument(
-                f"{what} needs parameter groups, and model {spec.name!r} has none", CREATE_WITH_GROUPS
-            )
+    if hyperparameters is None and not spec.param_groups:
         return base
-    count = len(spec.param_groups)
-    given = [hyperparameters or {}] * count if isinstance(hyperparameters, Mapping | None) else hyperparameters
-    if not isinstance(given, Sequence) or len(given) != count:
+    given = _per_group(spec, hyperparameters)
+    groups, explicit = [], []
+    for index, (own, (field, values)) in enumerate(zip(spec.groups, given, strict=True)):
+        groups.append(overridden(own, values, field))
+        names_rate = not isinstance(values, Mapping) or not _RATE_NAMES.isdisjoint(values)
+        if names_rate and groups[index].learning_rate == own.learning_rate:
+            explicit.append(index)
+    if not (spec.param_groups or explicit) and groups == [spec.optimizer]:
+        return base
+    plan = replace(base, groups=tuple(groups), explicit_rates=tuple(explicit))
+    if problems := plan.validate():
+        renamed = (replace(one, field=_field_of(one.field, hyperparameters)) for one in problems)
+        raise InvalidArgument(listed(renamed), "nothing was sent")
+    return plan
+
+
+def _per_group(spec: ModelSpec, hyperparameters: Hyperparameters | None) -> list[tuple[str, Any]]:
+    """Return the name and the value of the argument that applies to each group. Raises InvalidArgument."""
+    count = len(spec.groups)
+    if isinstance(hyperparameters, Mapping | None):
+        values = hyperparameters or {}
+        if not spec.tensors and spec.has_rate_of_table and (other := values.keys() - _RATE_NAMES - {"weight_decay"}):
+            raise InvalidArgument(
+                f"hyperparameters: model {spec.name!r} has only tables, which cannot change {listed(other, ', ')}",
+                "pass learning_rate, or table_rates=",
+            )
+        return [("hyperparameters", values)] * count
+    if not isinstance(hyperparameters, Sequence) or len(hyperparameters) != count:
+        if count == 1:
+            raise InvalidArgument(
+                f"hyperparameters: {type(hyperparameters).__name__}",
+                "expected one dictionary, such as {'learning_rate': 0.01}",
+            )
         raise InvalidArgument(
             f"hyperparameters do not match the {count} parameter groups of model {spec.name!r}",
             "pass one dictionary for all groups, or a list with one per group",
         )
-    pairs = enumerate(zip(spec.param_groups, given, strict=True))
-    plan = replace(base, groups=tuple(overridden(own, new, f"hyperparameters[{at}]") for at, (own, new) in pairs))
-    if problems := plan.validate():
-        raise InvalidArgument(listed(problems), "nothing was sent")
-    return plan
+    return [(f"hyperparameters[{index}]", values) for index, values in enumerate(hyperparameters)]
+
+
+def _field_of(field: str, hyperparameters: Hyperparameters | None) -> str:
+    """Rename a field of a plan, such as `param_groups[0].beta1`, after the argument that has set it."""
+    if isinstance(hyperparameters, Mapping):
+        return re.sub(r"^param_groups\[\d+\]", "hyperparameters", field)
+    return field.replace("param_groups", "hyperparameters")
 
 
 def checked_norm(max_grad_norm: object) -> float | None:

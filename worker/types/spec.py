@@ -9,7 +9,7 @@ A `Spec` is validated when it is created, and can be used for any number of mode
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, TypeAlias
 
@@ -223,12 +223,9 @@ class Spec:
                 its block size, and a new model uses 256 KiB to 2 MiB, depending on its size.
             log_codec: The encoding of the summed gradient in the Raft log: `"fp32"`, `"bf16"` or `"fp16"`.
             param_groups: As in PyTorch, such as `[{"params": ["b"], "weight_decay": 0.0}]`. Tensors that are not listed
-                go into an additional group, which comes last and uses the hyperparameters of `optimizer`. If you pass
-                this argument, even as an empty list, every push may carry hyperparameters, and a tensor without a
-                gradient stays unchanged.
+                go into an additional group, which comes last and uses the hyperparameters of `optimizer`.
             buffers: Names of tensors that a push replaces instead of training, such as batch normalization statistics.
-                They are stored after all other tensors. Passing buffers also enables parameter groups, as
-                `param_groups=[]` does.
+                They are stored after all other tensors.
             tables: Sparse embedding tables by name, each made by [`table`][paramserver.table]. With tables, `tensors`
                 may be empty.
 
@@ -427,12 +424,22 @@ def _named(problem: Problem, model: ModelSpec) -> Problem:
 def _tensors(tensors: Shapes) -> tuple[TensorSpec, ...]:
     if isinstance(tensors, Mapping):
         return tuple(TensorSpec(_name(name), _shape(name, like)) for name, like in tensors.items())
-    found = tuple(tensors)
+    found = tuple(tensors) if isinstance(tensors, Iterable) and not hasattr(tensors, "shape") else (tensors,)
     for one in found:
+        if hasattr(one, "shape") and not isinstance(one, TensorSpec):
+            raise unnamed_arrays("tensors", tensors)
         if not isinstance(one, TensorSpec):
             raise InvalidArgument(f"tensors: {one!r}", "expected a mapping of name to shape, or TensorSpecs")
         _name(one.name)
     return found
+
+
+def unnamed_arrays(field: str, value: object) -> InvalidArgument:
+    """Return the error for a list, a single array or another value in place of a mapping from names to arrays."""
+    return InvalidArgument(
+        f"{field}: expected a mapping of tensor names to arrays, received {type(value).__name__}",
+        "name each array, as in {'w': w, 'b': b} or {str(i): array for i, array in enumerate(arrays)}",
+    )
 
 
 def _tables(tables: Mapping[str, TableSpec] | None) -> tuple[TableSpec, ...]:

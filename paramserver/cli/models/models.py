@@ -203,6 +203,7 @@ def _as_json(model: Description, used: Sequence[TableUsage] = ()) -> dict[str, o
     from paramserver.model.spec import optimizer_fields
 
     spec, usage = model.spec, {one.table: asdict(one) for one in used}
+    groups = () if spec.has_rate_of_table and not spec.has_own_groups else spec.param_groups
     return {
         "name": spec.name, "model": model.model, "generation": model.generation, "open": model.open,
         "parameters": spec.parameters, "optimizer": spec.shown_optimizer,
@@ -210,7 +211,7 @@ def _as_json(model: Description, used: Sequence[TableUsage] = ()) -> dict[str, o
         "reduction": spec.reduction.name, "non_finite": spec.non_finite.name, "block_bytes": spec.block_bytes,
         "log_codec": spec.log_codec.name, "mode": spec.mode.name, "min_workers": spec.min_workers,
         "staleness": spec.staleness,
-        "grace_ms": spec.grace_ms, "param_groups": [optimizer_fields(str(one)) for one in spec.param_groups],
+        "grace_ms": spec.grace_ms, "param_groups": [optimizer_fields(str(one)) for one in groups],
         "buffers": [one.name for one in spec.tensors if one.buffer],
         "learning_rates": [list(one) for one in model.rates],
         "shards": [asdict(shard) for shard in model.shards],

@@ -12,7 +12,16 @@ from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.transport.grpc.introduction import Introductions
 from paramserver.server.assembly import Assembly
 from paramserver.server.catalogue.state import NodeRecord
-from paramserver.server.features import FULL_TABLES, NEVER_REQUIRED, OMITTED, RUNS, STARTS_OPEN, is_supported, needed
+from paramserver.server.features import (
+    ALL_PLANS,
+    FULL_TABLES,
+    NEVER_REQUIRED,
+    OMITTED,
+    RUNS,
+    STARTS_OPEN,
+    is_supported,
+    needed,
+)
 from paramserver.wire import previous_release
 
 
@@ -85,8 +94,10 @@ class NodeFeatures:
 
     def in_use(self) -> set[str]:
         """Return the features that this node's state uses, and that every other node must therefore support."""
-        created = [shard.info.create for shard in self._parts.shards_here()]
+        infos = [shard.info for shard in self._parts.shards_here()]
+        created = [info.create for info in infos]
         names = {name for create in created for name in needed(create.spec)}
         names |= {OMITTED for create in created if create.omits}
         names |= {RUNS for create in created if create.has_runs}
+        names |= {ALL_PLANS for info in infos if info.needs_all_plans}
         return names | {FULL_TABLES for create in created if create.checks_room}

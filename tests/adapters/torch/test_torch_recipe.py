@@ -275,7 +275,7 @@ def test_a_rate_that_is_not_valid_is_rejected_and_nothing_is_applied(servers, ra
             lambda o: o.param_groups[1].update(lr=0.2),
             "learning_rate of parameter group 1 .*rank 0 has 0.1, rank 1 has 0.2",
         ),
-        (lambda o: o.param_groups[0].update(momentum=0.5), "momentum of parameter group 0"),
+        (lambda o: o.param_groups[0].update(momentum=0.5), "momentum"),
         (
             lambda o: o.track(scaler=torch.amp.GradScaler(DEVICE)),
             "tracked objects .*rank 0 has none, rank 1 has scaler",

@@ -44,7 +44,15 @@ from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import Codec, GradientCodec
 from paramserver.worker import probe, terminal
-from paramserver.worker.api.arguments import Rank, check_rank, given_fields, parse_servers, shapes_of, spec_asked_for
+from paramserver.worker.api.arguments import (
+    Rank,
+    check_initial,
+    check_rank,
+    given_fields,
+    parse_servers,
+    shapes_of,
+    spec_asked_for,
+)
 from paramserver.worker.api.client.admin import ModelAdmin
 from paramserver.worker.api.client.locks import ClientLocks
 from paramserver.worker.api.model.changes import ModelChanger
@@ -463,8 +471,8 @@ class Client(ClientLocks, ModelAdmin):
                 unchanged while all ranks freeze them.
             timeout: Seconds. The default is the client's timeout.
             max_grad_norm: The servers clip the mean gradient of all ranks to this global norm, and `Model.grad_norm`
-                reports the norm. All ranks must pass the same value. This option needs parameter groups. If you define
-                none, a new model gets a single group.
+                reports the norm. All ranks must pass the same value. The model does not store it, so you can add,
+                change or remove it whenever you open the model.
             initial_rows: Pretrained rows for a new model, by table: a pair of integer keys and their rows of shape
                 `keys.shape + (dim,)`, a function that returns an iterator of such pairs, or the path of a safetensors,
                 Parquet or CSV file. They are used only if this client's `initial` is used. All other keys start from
@@ -546,11 +554,12 @@ class Client(ClientLocks, ModelAdmin):
             check_consistency(consistency)
             if rank is not None:
                 raise InvalidArgument("both rank and consistency", "omit consistency: a worker reads for its own step")
+        check_initial(initial)
         if tensors is None and isinstance(initial, Mapping) and initial:
             tensors = shapes_of(initial)
         plan = StepPlan(max_grad_norm=checked_norm(max_grad_norm))
         if max_grad_norm is not None and (tensors is not None or "tables" in given) and not isinstance(tensors, Spec):
-            given = {"param_groups": (), **given}
+            given = {"param_groups": (), **given}  # Release 0.12.0 can clip only a model that is stored with groups.
         spec = spec_asked_for(name, tensors, given, initial)
         if spec is not None and ((mode := spec.named(name).mode).asynchronous or mode is StoredMode.ROUNDS):
             plan_of(spec.named(name), plan, None)  # Reject invalid arguments before the model is created.

@@ -54,11 +54,20 @@ def _change_of_rate(found: ModelSpec, asked: ModelSpec) -> str:
     """Explain how to change the learning rate, if the specs differ in nothing else. Otherwise, return ""."""
     old, new = found.optimizer.learning_rate, asked.optimizer.learning_rate
     changed = found.optimizer.of(found.optimizer.numbers() | {"learning_rate": new})
-    if replace(found, optimizer=changed) != asked:
+    groups = (changed,) if found.param_groups else ()
+    if found.has_own_groups or replace(found, optimizer=changed, param_groups=groups) != asked:
         return ""
     steps = f"open it with the rate {decimal(old)} and call set_learning_rate({decimal(new)})"
     tables = ", which also scales the rates of its tables" if found.tables else ""
     return f"to change the rate and keep its training, {steps}{tables}"
+
+
+def _matched(found: ModelSpec, asked: ModelSpec, *, any_blocks: bool) -> ModelSpec:
+    """Return `asked` with the existing model's values for everything that the caller has not chosen."""
+    matched = adopted(found, asked)
+    if any_blocks:
+        matched = replace(matched, block_bytes=found.block_bytes)
+    return asked if matched.validate() else matched
 
 
 class ModelCreator:
@@ -148,7 +157,8 @@ class ModelCreator:
         if not found.open:
             raise problem
 
-    async def _create(self, spec: Spec, asked: ModelSpec) -> Description:
+    async def _create(self, spec: Spec, wanted: ModelSpec) -> Description:
+        asked = wanted
         while True:
             try:
                 return await self._catalogue.create(asked)
@@ -156,26 +166,22 @@ class ModelCreator:
                 try:
                     found = await self._catalogue.describe(asked.name)
                 except NotFound:
+                    asked = wanted
                     continue  # The model was deleted in the meantime.
                 asked = replace(asked, name=found.spec.name)  # The stored name may use another Unicode normalization.
-                if (matched := adopted(found.spec, asked)) != asked:
+                if (matched := _matched(found.spec, asked, any_blocks=spec.any_blocks)) != asked:
                     asked = matched
-                    continue
-                if spec.any_blocks and found.spec == replace(asked, block_bytes=found.spec.block_bytes):
-                    return found
-                if spec.any_blocks and asked.tables and found.open and asked.block_bytes != found.spec.block_bytes:
-                    asked = replace(asked, block_bytes=found.spec.block_bytes)
-                    # The existing model has another block size. Try again with that size, because any remaining
-                    # difference may be a table's `max_rows`, which the servers accept.
                     continue
                 if found.spec.mode is Mode.PUBLISHED:
                     if await self._removed_unpublished(found):
+                        asked = wanted
                         continue
                     command = _delete_command(asked.name, self._servers)
                     cause = f"the name {asked.name!r} belongs to published weights"
                     hint = f"choose another name; to free this one, which deletes all its versions: {command}"
                     raise SpecMismatch(cause, hint, found=found.spec, asked=asked) from None
                 if not found.open and not (holder := await self._removed(found)):
+                    asked = wanted
                     continue
                 hint = f"{mismatch.hint}; {start_over(asked.name, self._servers)}"
                 if change := suggested(found.spec, asked):
@@ -231,8 +237,6 @@ class ModelCreator:
 
 def _check(spec: ModelSpec, initial: Mapping[str, Any]) -> None:
     """Check the names and shapes of initial values, without reading any. Raises InvalidArgument."""
-    if not isinstance(initial, Mapping):
-        raise InvalidArgument(f"initial: {type(initial).__name__}", "expected a mapping of tensor names to arrays")
     if not isinstance(initial, dict):
         # A mapping that is not a dict may load each value from a file on access. Skip the check, so that each value is
         # loaded only once.

@@ -741,6 +741,9 @@ class Model:
     def set_learning_rate(self, value: float, from_step: int | None = None, *, timeout: float | None = None) -> int:
         """Change the learning rate for all ranks, from a given step until the next change.
 
+        The rates of parameter groups and tables change in proportion. A push that has a rate in `hyperparameters`,
+        as those of a PyTorch optimizer do, uses that rate instead.
+
         Any handle may call this. No block advances past the given step until the servers have agreed on the change, so
         training pauses briefly if that step is near. A second change for the same step replaces the first.
         Repeating a change with `from_step` does nothing, even after that step, so a script can always restart.

@@ -11,7 +11,8 @@ advanced since the first attempt.
 from __future__ import annotations
 
 from paramserver.common.errors import Reason, Refusal, refuse_problems
-from paramserver.model.spec import STEP_MAX, Mode, rate_problems
+from paramserver.model.plan import scales_groups
+from paramserver.model.spec import STEP_MAX, rate_problems
 from paramserver.numerics.types import float32
 from paramserver.server.catalogue.backups.requests import CutRequests
 from paramserver.server.catalogue.commands import ChangeRate, PinModel, ReleasePin
@@ -20,6 +21,7 @@ from paramserver.server.catalogue.ranks.leases import LeaseKey
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.catalogue.sessions import SessionProof
 from paramserver.server.catalogue.state import ModelId, ModelRecord, PinRecord, PinStage, RateChange, RateStage
+from paramserver.server.features import ALL_PLANS, require
 from paramserver.server.shard.machine.commands import HoldShard
 from paramserver.server.shard.machine.results import RejectReason
 
@@ -44,12 +46,8 @@ class ModelChanges:
         found = self._leader.describe(model=model)
         if generation != found.generation:
             raise other_generation(found, generation)
-        if found.spec.param_groups and found.spec.mode is not Mode.ROUNDS:
-            raise Refusal(
-                Reason.CONFLICT,
-                f"model {found.spec.name!r} has parameter groups, whose hyperparameters are sent with each push",
-                hint="pass hyperparameters= to push_pull(), or change optimizer.param_groups in PyTorch",
-            )
+        if scales_groups(found.spec):
+            require(ALL_PLANS, self._leader.lacking, f"a change of the learning rate of model {found.spec.name!r}")
         if found.spec.mode.asynchronous and from_step is not None:
             raise no_common_step(found, "from_step", "the new rate then applies to all later pushes")
         if not self._leader.answered(caller):

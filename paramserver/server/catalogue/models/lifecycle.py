@@ -16,6 +16,7 @@ from paramserver.common.errors import Reason, Refusal, refuse_problems
 from paramserver.common.listing import listed
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId
+from paramserver.model.plan import scales_groups
 from paramserver.model.replacement import Replacement
 from paramserver.model.spec import Mode, ModelSpec
 from paramserver.model.table_limits import dropping_of, grown, limits_of, with_limits_of
@@ -44,7 +45,7 @@ from paramserver.server.catalogue.ranks.leases import LeaseKey
 from paramserver.server.catalogue.reconciler import Confirmed, ShardReconciler
 from paramserver.server.catalogue.sessions import CommandResult, NotApplied, SessionProof
 from paramserver.server.catalogue.state import ModelId, ModelRecord, SessionId
-from paramserver.server.features import FULL_TABLES, GUARDED_LOADS, needed, require
+from paramserver.server.features import ALL_PLANS, FULL_TABLES, GUARDED_LOADS, needed, require
 from paramserver.server.shard.machine.commands import CheckpointOrigin, HoldShard, OpenShard, ReviseTables
 
 LOADING_RETRY_MS = 200
@@ -148,6 +149,8 @@ class Lifecycle:
             raise Refusal(Reason.INVALID, problems)
         spec = replace(spec, name=self._machine.known_as(spec.name))
         self._check_all_nodes_know(spec)
+        if loaded.rates and scales_groups(spec):
+            require(ALL_PLANS, self._leader.lacking, f"the changed learning rate of model {spec.name!r}")
         saved_shifts = [table.shift for table in spec.tables]
         if not changes:
             before = self._machine.named(spec.name)

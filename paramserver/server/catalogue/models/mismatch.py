@@ -8,28 +8,25 @@ from enum import IntEnum
 from paramserver.common.errors import Reason, Refusal
 from paramserver.common.listing import counted
 from paramserver.model.spec import ModelSpec, TensorSpec
+from paramserver.numerics.optimizers.interface import decimal
 from paramserver.numerics.tables.spec import TableSpec
+
+_PLAIN_FIELDS = (
+    "ranks",
+    "mode",
+    "min_workers",
+    "grace_ms",
+    "staleness",
+    "reduction",
+    "non_finite",
+    "block_bytes",
+    "log_codec",
+)
 
 
 def mismatch(existing: ModelSpec, asked: ModelSpec) -> Refusal:
     """Return a `Refusal` that lists the differences between the two specs."""
-    differences = [
-        (field, _shown(here), _shown(there))
-        for field in (
-            "optimizer",
-            "ranks",
-            "mode",
-            "min_workers",
-            "grace_ms",
-            "staleness",
-            "reduction",
-            "non_finite",
-            "block_bytes",
-            "log_codec",
-            "param_groups",
-        )
-        if (here := getattr(existing, field)) != (there := getattr(asked, field))
-    ]
+    differences = _differences(_settings(existing), _settings(asked))
     differences += _tables(existing.tables, asked.tables)
     if existing.tensors != asked.tensors:
         pairs = zip(existing.tensors, asked.tensors, strict=False)
@@ -38,6 +35,8 @@ def mismatch(existing: ModelSpec, asked: ModelSpec) -> Refusal:
             differences.append(("tensors", *_counted(existing.tensors, asked.tensors)))
         else:
             differences.append((f"tensors[{first}]", _tensor(existing.tensors[first]), _tensor(asked.tensors[first])))
+    if not differences:  # The client has not adopted the stored form, or a model of tables has another first table.
+        differences = _differences(*(_stored_form(spec) for spec in (existing, asked)))
     expected = "; ".join(_named(field, here) for field, here, _ in differences)
     received = "; ".join(_named(field, there) for field, _, there in differences)
     return Refusal(
@@ -48,6 +47,21 @@ def mismatch(existing: ModelSpec, asked: ModelSpec) -> Refusal:
         received=received,
         hint="open the model with its original spec, or use another name",
     )
+
+
+def _settings(spec: ModelSpec) -> dict[str, object]:
+    """Return the fields that apply to the entire model, without the values that no script has set."""
+    settings: dict[str, object] = {"optimizer": "none" if spec.has_rate_of_table else spec.optimizer}
+    settings |= {field: getattr(spec, field) for field in _PLAIN_FIELDS}
+    return settings | {"param_groups": spec.param_groups if spec.has_own_groups else ()}
+
+
+def _stored_form(spec: ModelSpec) -> dict[str, object]:
+    return {"learning_rate": decimal(spec.optimizer.learning_rate), "param_groups": len(spec.param_groups)}
+
+
+def _differences(existing: dict[str, object], asked: dict[str, object]) -> list[tuple[str, str, str]]:
+    return [(field, _shown(here), _shown(asked[field])) for field, here in existing.items() if here != asked[field]]
 
 
 def _named(field: str, value: str) -> str:

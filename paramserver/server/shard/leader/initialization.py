@@ -15,10 +15,10 @@ from paramserver.common.checksum import crc32c
 from paramserver.common.errors import Reason, Refusal, disk_full, invalid
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.runtime.interface import Committed, Outcome, Refused
-from paramserver.model.grouped_update import is_per_tensor
+from paramserver.model.grouped_update import has_norm_mark, is_per_tensor
 from paramserver.numerics.codecs import check_size, decode
 from paramserver.numerics.types import FLOAT
-from paramserver.server.features import OMITTED, require
+from paramserver.server.features import ALL_PLANS, OMITTED, require
 from paramserver.server.shard.leader.proposer import SUM_THREAD, ShardProposer
 from paramserver.server.shard.leader.streams import InitialStream, StreamState
 from paramserver.server.shard.leader.summed import SumCommand
@@ -91,8 +91,10 @@ class Initialization:
             slots = self._shard.slots
             expected = f"0 to {slots}, with the optimizer's numbers beside part 0" if info.create.loaded else "0"
             raise invalid("part", expected, problem)
-        if run.scalars and is_per_tensor(info.layout, run.block, len(run.scalars)):
+        if run.scalars and is_per_tensor(info.layout, run.block, run.scalars):
             require(OMITTED, self._lacking, "a checkpoint whose pushes have omitted tensors")
+        if has_norm_mark(info.create.spec, run.scalars):
+            require(ALL_PLANS, self._lacking, "a checkpoint of this model's clipped steps")
         check_size(block.codec, len(block.payload), info.layout.block_elements(run.block))
 
     def _encoded(self, run: Run, made: SumCommand | Refusal, size: int) -> None:

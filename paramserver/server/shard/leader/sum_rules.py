@@ -12,7 +12,7 @@ from paramserver.model.plan import decode_plan
 from paramserver.model.spec import BLOCK_TENSORS_MAX, NonFinite
 from paramserver.numerics.gradient_codecs import check_size
 from paramserver.numerics.types import FLOAT, Codec
-from paramserver.server.features import OMITTED, require
+from paramserver.server.features import ALL_PLANS, OMITTED, require
 from paramserver.server.shard.machine.info import ShardInfo
 from paramserver.server.shard.machine.tables.shard import buckets_of
 from paramserver.wire.frames import PAYLOAD_BYTES_MAX, PushKind
@@ -29,9 +29,12 @@ class SumRules:
 
     def __init__(self, info: ShardInfo, plan: bytes) -> None:
         spec = info.create.spec
-        max_grad_norm = decode_plan(plan, spec).max_grad_norm
+        decoded = decode_plan(plan, spec)
+        max_grad_norm = decoded.max_grad_norm
         self.info = info
         self.plan = plan
+        self.logs_plan = decoded.changes_update
+        """Whether the update of a dense block has the plan. With parameter groups, it always does."""
         self.clips = max_grad_norm is not None
         self.is_asynchronous = spec.mode.asynchronous
         self.leaves = {} if self.is_asynchronous else {rank: leaf for leaf, rank in enumerate(info.members)}
@@ -58,6 +61,8 @@ class SumRules:
         indexes = range(first, first + len(run.blocks))
         if indexes.stop > info.size:
             raise invalid("further", f"at most {info.size - first} blocks from block {run.block}", len(indexes))
+        if self.logs_plan and not info.create.spec.param_groups and not info.create.has_plans:
+            require(ALL_PLANS, lacking, "a push of this model with hyperparameters or clipping")
         if run.more and (first < info.create.blocks or run.blocks[0].kind is not PushKind.GRADIENT):
             raise invalid("more", "a block in one frame", "a frame that is continued")
         if FLOAT.itemsize * (info.starts[indexes.stop] - info.starts[first]) > RUN_BYTES_MAX:

@@ -125,7 +125,7 @@ class Summed:
 
 def grouped_fields(rules: SumRules, absent: int, norm: float = NO_NORM) -> GroupedFields | None:
     """Return the additional fields of a command, or None if it needs none."""
-    if rules.info.create.spec.param_groups:
+    if rules.logs_plan:
         return GroupedFields(rules.plan, absent, norm)
     return GroupedFields(absent=absent) if absent else None
 

@@ -87,7 +87,7 @@ _GROUPED = struct.Struct("<dII")
 
 @dataclass(frozen=True, slots=True)
 class GroupedFields:
-    """The additional fields in an update of a model with parameter groups, or in one that omits tensors.
+    """The additional fields in an update of a model with parameter groups, or in one with a plan or absent tensors.
 
     `plan` is an encoded `StepPlan`, which holds the step's hyperparameters. Bit n of `absent` is set if no rank
     had a value for the block's n-th tensor. A run has the masks of all its blocks (`masks.joined_absent`). `norm` is
@@ -237,6 +237,8 @@ class CreateShard:
     """True after a `ReviseTables` with this field. It is set only in the state."""
     omits: bool = field(default=False, compare=False)
     """True once the shard depends on `features.OMITTED`. This too is set only in the state."""
+    has_plans: bool = field(default=False, compare=False)
+    """True once an update has had a plan, although the model has no parameter groups. It is set only in the state."""
     has_runs: bool = field(default=False, compare=False)
     """True once the shard's log depends on `features.RUNS`. This too is set only in the state."""
 

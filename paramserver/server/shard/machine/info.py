@@ -9,6 +9,7 @@ from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.model import clocks
 from paramserver.model.layout import Layout
+from paramserver.model.plan import scales_groups
 from paramserver.model.spec import Mode, NonFinite, Reduction
 from paramserver.numerics.codecs import Codec
 from paramserver.server.shard.machine.commands import (
@@ -100,6 +101,11 @@ class ShardInfo:
 
     def must_be_finite(self, block: int) -> bool:
         return self.create.spec.non_finite is not NonFinite.ALLOW and not self.layout.holds_buffers(block)
+
+    @property
+    def needs_all_plans(self) -> bool:
+        """Whether the shard depends on `features.ALL_PLANS`."""
+        return self.create.has_plans or (bool(self.steps.rates) and scales_groups(self.create.spec))
 
     def may_have_overflowed(self, part: int, scalars: tuple[float, ...]) -> bool:
         """Return whether this part of a block's initial values is a checkpoint's result of training."""

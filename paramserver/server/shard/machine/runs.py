@@ -25,9 +25,10 @@ def split_run(info: ShardInfo, run: UpdateBlock) -> list[UpdateBlock]:
         return [run]
     fields = [run.grouped] * run.blocks
     if (grouped := run.grouped) is not None and grouped.absent:
-        # Without parameter groups, a block that has all its tensors has no additional fields.
+        # Without parameter groups, a block that has all its tensors and no plan has no additional fields.
+        always = grouped.plan or info.create.spec.param_groups
         fields = [
-            GroupedFields(grouped.plan, mask, grouped.norm) if mask or info.create.spec.param_groups else None
+            GroupedFields(grouped.plan, mask, grouped.norm) if mask or always else None
             for mask in split_absent(info.layout, blocks, grouped.absent)
         ]
     commands, stop = [], 0

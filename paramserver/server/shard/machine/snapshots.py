@@ -40,7 +40,7 @@ from google.protobuf.message import DecodeError
 
 from paramserver.common.checksum import DIGEST_BYTES, crc32c
 from paramserver.common.errors import Refusal
-from paramserver.model.grouped_update import first_scalars, is_per_tensor
+from paramserver.model.grouped_update import fit_block, norm_in
 from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.shard.machine.commands import UpdateBlock, create_from_proto, create_to_proto, decode, encode
 from paramserver.server.shard.machine.copy_on_write import CopyOnWriteCost
@@ -65,6 +65,7 @@ MAGIC_11 = b"PSSHARD\x0b"
 """Format 11 is written once a model without parameter groups has omitted a tensor. A block can then have scalars per
 tensor, so a pinned version has its own u32 count of scalars. It is also written once a shard rejects the updates that
 do not fit into its tables, which older servers would apply, and once the log has runs, which they would skip.
+The same holds for a shard with `needs_all_plans`, whose steps they would compute differently.
 """
 MAGIC_10 = b"PSSHARD\x0a"
 """Format 10 adds the record that undoes each table's last step."""
@@ -111,7 +112,8 @@ def dump(
     values = [shard.values for shard in shards]
     rests = [shard.capture_rest() for shard in shards]
     created = [shard.info.create for shard in shards]
-    magic = MAGIC_11 if any(one.omits or one.checks_room or one.has_runs for one in created) else MAGIC_10
+    is_new = any(one.omits or one.checks_room or one.has_runs for one in created)
+    magic = MAGIC_11 if is_new or any(shard.info.needs_all_plans for shard in shards) else MAGIC_10
 
     def chunks() -> Iterator[Chunk]:
         gone = pb.ShardsDeleted(settled=deleted.settled, models=sorted(deleted.models)).SerializeToString()
@@ -290,7 +292,7 @@ def _load_block(reader: _Reader, shard: Shard, index: int, magic: bytes) -> None
         if values is not None and crc32c(values.data.cast("B")) != expected:
             raise ShardSnapshotCorrupt(f"model {shard.info.create.model} block {index}: weights do not match their CRC")
     slots = tuple(reader.floats(elements, writeable=True) for _ in range(shard.slots_of(index)))
-    _check_scalar_count(shard, index, len(numbers))
+    _check_scalar_count(shard, index, numbers)
     shard.private[index] = ApplyOnlyState(slots, numbers, epoch, parts or 1)
     shard.block_versions[index] = BlockVersion(
         version,
@@ -299,7 +301,7 @@ def _load_block(reader: _Reader, shard: Shard, index: int, magic: bytes) -> None
         previous,
         previous_crc,
         known,
-        norm=shard.norm_in(numbers),
+        norm=norm_in(shard.info.create.spec, numbers),
         clocks=shard.clocks_in(numbers),
     )
     if kept_kind == _SAME:
@@ -312,10 +314,9 @@ def _load_block(reader: _Reader, shard: Shard, index: int, magic: bytes) -> None
         )
 
 
-def _check_scalar_count(shard: Shard, index: int, count: int) -> None:
-    layout, block = shard.info.layout, shard.info.block_at(index)
-    if count != len(first_scalars(layout, block)) and not is_per_tensor(layout, block, count):
-        raise ShardSnapshotCorrupt(f"model {shard.info.create.model} block {index}: {count} scalars")
+def _check_scalar_count(shard: Shard, index: int, scalars: tuple[float, ...]) -> None:
+    if not fit_block(shard.info.layout, shard.info.block_at(index), scalars):
+        raise ShardSnapshotCorrupt(f"model {shard.info.create.model} block {index}: {len(scalars)} scalars")
 
 
 def _load_staged(reader: _Reader, shard: Shard, index: int) -> UpdateBlock | None:
@@ -330,8 +331,8 @@ def _load_staged(reader: _Reader, shard: Shard, index: int) -> UpdateBlock | Non
 def _load_kept(reader: _Reader, shard: Shard, index: int, magic: bytes) -> PinnedBlock:
     version, crc = _KEPT.unpack(reader.take(_KEPT.size))
     count = reader.count(PART_BYTES_MAX) if magic >= MAGIC_11 else len(shard.private[index].scalars)
-    _check_scalar_count(shard, index, count)
     scalars = struct.unpack(f"<{count}d", reader.take(8 * count))
+    _check_scalar_count(shard, index, scalars)
     elements = shard.info.elements[index]
     weights = reader.floats(elements)
     if crc32c(weights.data.cast("B")) != crc:

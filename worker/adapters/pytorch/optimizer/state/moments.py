@@ -12,7 +12,7 @@ from paramserver.errors import InvalidArgument
 from paramserver.model.layout import Layout
 from paramserver.model.spec import ModelSpec
 from paramserver.worker.adapters.pytorch.common.process_group import is_sharded
-from paramserver.worker.checkpoint.contents import Checkpoint
+from paramserver.worker.checkpoint.contents import Checkpoint, with_updates
 
 KEYS = {
     "first_moment": "exp_avg",
@@ -68,6 +68,7 @@ def entries(
 def fill(checkpoint: Checkpoint, state: Mapping[str, Mapping[str, Any]]) -> Checkpoint:
     """Write each named parameter's state into a new checkpoint. Raises InvalidArgument if it does not fit."""
     spec, layout = checkpoint.spec, Layout(checkpoint.spec)
+    updates = [0.0] * len(spec.tensors)
     for at, tensor in enumerate(spec.tensors):
         if not (entry := state.get(tensor.name)):
             continue
@@ -81,9 +82,8 @@ def fill(checkpoint: Checkpoint, state: Mapping[str, Mapping[str, Any]]) -> Chec
             torch.from_numpy(checkpoint.slots[slot][place]).copy_(entry[key].reshape(-1))
             if key == "sum":
                 torch.from_numpy(checkpoint.slots[slot][place]).sub_(_initial_sum(spec, tensor.group)).clamp_(min=0)
-        for block in layout.blocks_of(place):
-            checkpoint.scalars[block, 1 + layout.tensors_in(block).index(at)] = updates_in(entry)
-    return checkpoint
+        updates[at] = updates_in(entry)
+    return with_updates(checkpoint, updates)
 
 
 def _initial_sum(spec: ModelSpec, group: int) -> float:
