@@ -29,6 +29,7 @@ from paramserver.model.spec import Mode, NonFinite
 from paramserver.numerics.tables.keys import buckets_of
 from paramserver.server.catalogue.models.table import load_problems
 from paramserver.server.shard.machine.commands import CheckpointOrigin
+from paramserver.wire.record_parts import is_divisible
 from paramserver.wire.records import STATE_BYTES_MAX
 from paramserver.worker.checkpoint import files, shared_state
 from paramserver.worker.checkpoint.contents import Checkpoint, overflow_warning
@@ -109,7 +110,7 @@ def _problems(model: StoredModel, checkpoint: Checkpoint) -> Iterator[str]:
         if not has_valid_counts or not clocks.are_valid(clocks.split(spec, scalars)[1]):
             yield f"block {block} has invalid counts of updates"
     for record in checkpoint.records:
-        if record.key != shared_state.KEY and len(record.value) > STATE_BYTES_MAX:
+        if record.key != shared_state.KEY and len(record.value) > STATE_BYTES_MAX and not is_divisible(record):
             yield f"the state {record.key!r} of rank {record.rank} exceeds {STATE_BYTES_MAX} bytes"
     for table in checkpoint.tables:
         rows = np.zeros(table.spec.buckets, np.int64)

@@ -20,10 +20,11 @@ from paramserver.numerics.types import FLOAT, Flat
 from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.shard.machine.commands import ReviseTables
 from paramserver.server.shard.machine.machine import ShardMachine
-from paramserver.server.shard.machine.rank_values import RECORDS_KEPT
+from paramserver.server.shard.machine.rank_values import RECORDS_KEPT, RankValues
 from paramserver.server.shard.machine.tables.shard import TableShard
+from paramserver.wire import record_parts
 from paramserver.wire.block_runs import runs_of
-from paramserver.wire.records import UNSAVED_KEYS
+from paramserver.wire.records import UNSAVED_KEYS, Record
 from paramserver.worker.checkpoint.contents import Checkpoint, PartialStep, initial_rows, padded, per_tensor_in
 from paramserver.worker.checkpoint.save import needed_rates
 from paramserver.worker.checkpoint.tables import spooled
@@ -54,7 +55,7 @@ class RescuedModel:
             for one in shards
             for key, ranks in one.values.tracked.items()
             for own in ranks.values()
-            if key not in UNSAVED_KEYS
+            if key not in (*UNSAVED_KEYS, *record_parts.PART_KEYS)
         ]
 
     def problem_at(self, limit: Limit) -> str:
@@ -104,7 +105,7 @@ class RescuedModel:
         unfinished = ahead and exact and not isinstance(spec.optimizer, Replace)
         ticks = clocks.lowest(self._clocks)
         steps = ticks or (records_step,) * spec.ranks
-        records = (values.newest(one.key, one.rank, steps[one.rank]) for values, (one, *_) in self._tracked)
+        records = (_newest(values, one, steps[one.rank]) for values, (one, *_) in self._tracked)
         rates = max((one.info.steps for one in self._shards), key=lambda one: one.rate_number).rates
         return Checkpoint(
             spec=spec,
@@ -133,7 +134,7 @@ class RescuedModel:
         highest = tuple(map(max, zip(*self._clocks, strict=True)))
         for number, (_, private) in self._blocks.items():
             checkpoint.scalars[number, : len(private.scalars)] = clocks.ending(private.scalars, highest)
-        newest = (values.newest(one.key, one.rank, highest[one.rank]) for values, (one, *_) in self._tracked)
+        newest = (_newest(values, one, highest[one.rank]) for values, (one, *_) in self._tracked)
         part_clocks = (highest,) * len(self._parts)
         return replace(checkpoint, step=sum(highest), part_clocks=part_clocks, records=tuple(filter(None, newest)))
 
@@ -143,3 +144,10 @@ class RescuedModel:
             with previous or store.view(None) as view:
                 for page in view.drain() if store.buckets else ():
                     yield page
+
+
+def _newest(values: RankValues, like: Record, step: int) -> Record | None:
+    """Return the newest complete record with the key and rank of `like`, as of `step`."""
+    if (head := values.newest(like.key, like.rank, step)) is None:
+        return None
+    return record_parts.joined(head, [values.newest(key, head.rank, head.step) for key in record_parts.part_keys(head)])

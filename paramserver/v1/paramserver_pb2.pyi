@@ -3279,24 +3279,30 @@ global___PutState = PutState
 
 @typing.final
 class PutStateRequest(google.protobuf.message.Message):
+    """A part of a large record is sent as `part` instead of `put`, so that a leader of 0.12.0 does not log it."""
+
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     CLUSTER_FIELD_NUMBER: builtins.int
     GROUP_FIELD_NUMBER: builtins.int
     PUT_FIELD_NUMBER: builtins.int
+    PART_FIELD_NUMBER: builtins.int
     cluster: builtins.bytes
     group: builtins.int
     @property
     def put(self) -> global___PutState: ...
+    @property
+    def part(self) -> global___PutState: ...
     def __init__(
         self,
         *,
         cluster: builtins.bytes = ...,
         group: builtins.int = ...,
         put: global___PutState | None = ...,
+        part: global___PutState | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["put", b"put"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "group", b"group", "put", b"put"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["part", b"part", "put", b"put"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "group", b"group", "part", b"part", "put", b"put"]) -> None: ...
 
 global___PutStateRequest = PutStateRequest
 

@@ -8,7 +8,10 @@ from typing import Self
 from paramserver.v1 import paramserver_pb2 as pb
 
 STATE_BYTES_MAX = 1 << 20
-"""The maximum size of the state that one rank saves with `track()` per step."""
+"""The maximum size of a record that is stored in one piece."""
+PARTS_MAX = 16
+LARGE_STATE_BYTES_MAX = PARTS_MAX * STATE_BYTES_MAX
+"""The maximum size of a record that is stored in parts (`record_parts.py`), as `Model.track` may do."""
 GATHER_BYTES_MAX = 64 << 10
 """The maximum size of one rank's value in a `gather()` call."""
 POSITION_BYTES_MAX = 64 << 10

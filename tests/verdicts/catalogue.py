@@ -62,7 +62,9 @@ CASES = {
     ),
     "warms up again": bug("numpy", COUNTED | {'{"w": gradient}': '{"w": gradient * min(1, (count + 1) / 3)}'}),
     "keeps its own momentum": bug(
-        "numpy", before_loop("gradient = 0") | {"gradient = weights": "gradient = 0.5 * gradient + weights"}
+        "numpy",
+        before_loop("gradient = 0") | {"gradient = weights": "gradient = 0.5 * gradient + weights"},
+        rehearsal="track()",
     ),
     "starts from its initial weights": bug("numpy", {"model.pull()": "initial"}),
     "loads its starting checkpoint": bug(
@@ -130,6 +132,15 @@ CASES = {
     ),
     "a run omits its counter": bug("run", {"seen=seen, ": ""}, workers=1),
     # --- correct scripts
+    "tracks its generator and momentum": Case(
+        "numpy",
+        {
+            "weights = model.pull()": "model.track(stream=(stream := np.random.default_rng(rank)), "
+            "gradient=(gradient := np.zeros(8))); weights = model.pull()",
+            BATCH: "stream.random(8)",
+            "gradient = weights": "gradient[...] = 0.5 * gradient + weights",
+        },
+    ),
     "validates on rank 0": Case("numpy", after_step("time.sleep(1.5 * (rank == 0 and step % 50 == 5))")),
     "has slow first steps": Case("numpy", COUNTED | after_step("time.sleep(1.0 * (count < 2))")),
     "pushes and then pulls": Case(

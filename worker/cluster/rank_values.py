@@ -10,14 +10,17 @@ from typing import Any
 
 from paramserver.common.errors import Reason, Refusal
 from paramserver.common.listing import listed
+from paramserver.errors import FailedPrecondition, NotFound
 from paramserver.model.spec import Mode
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire import record_parts
 from paramserver.wire.records import UNSAVED_KEYS, Record
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster
 from paramserver.worker.cluster.leader_calls import LeaderCalls
 from paramserver.worker.cluster.rank_lease import RankLease
 from paramserver.worker.cluster.routing import Routes
+from paramserver.worker.concurrency.tasks import all_of
 from paramserver.worker.transport.network import Method, Network
 from paramserver.worker.transport.refusals import to_error
 
@@ -54,9 +57,24 @@ class RankValueCalls:
 
     async def put(self, lease: RankLease | None, record: Record) -> None:
         """Store a record durably. `lease` is None while the model is being loaded from a checkpoint."""
+        head, parts = record_parts.split(record)
+        if parts:
+            await all_of(self._put(lease, part) for part in parts)
+        await self._put(lease, head)
+
+    async def _put(self, lease: RankLease | None, record: Record) -> None:
         put = pb.PutState(**self._target, rank=record.rank, step=record.step, key=record.key, value=record.value)
-        request = pb.PutStateRequest(**self._address, put=put)
-        await self._as_rank(lease, Method.PUT_STATE, request, request.put)
+        if record.key not in record_parts.PART_KEYS:
+            request = pb.PutStateRequest(**self._address, put=put)
+            await self._as_rank(lease, Method.PUT_STATE, request, request.put)
+            return
+        request = pb.PutStateRequest(**self._address, part=put)
+        try:
+            await self._as_rank(lease, Method.PUT_STATE, request, request.part)
+        except NotFound:  # A leader of 0.12.0 sees a request that names no model.
+            await self._catalogue.check_exists(self._model)
+            cause = "tracked state of more than 1 MiB needs servers of 0.13.0 or later"
+            raise FailedPrecondition(cause, "upgrade all servers, or track less") from None
 
     async def get(self, step: int, key: str = "", rank: int = 0) -> tuple[Record | None, list[Record]]:
         """Return (record, index) as of `step`.
@@ -64,6 +82,18 @@ class RankValueCalls:
         If `key` is given, `record` is the newest record for that key and rank. If `key` is empty, `index` lists the
         newest record of every key and rank, with the values omitted.
         """
+        head, index = await self._get(step, key, rank)
+        index = [one for one in index if one.key not in record_parts.PART_KEYS]
+        while head is not None:
+            parts = [(await self._get(head.step, part, rank))[0] for part in record_parts.part_keys(head)]
+            if (record := record_parts.joined(head, parts)) is not None:
+                return record, index
+            # Either the rank has stored a newer record meanwhile, or it failed while it replaced this one.
+            newer, _ = await self._get(step, key, rank)
+            head = None if newer == head else newer
+        return None, index
+
+    async def _get(self, step: int, key: str, rank: int) -> tuple[Record | None, list[Record]]:
         request = pb.GetStateRequest(**self._address, **self._target, key=key, rank=rank, step=step)
         # The index grows with the number of ranks, so request it only when it is needed.
         request.without_index = bool(key)

@@ -7,12 +7,13 @@ Every rank must push in every step, so a rank with a non-finite gradient pushes 
 servers then leave the weights unchanged for all ranks and count the step as done.
 
 Each rank has its own scale. Scales are powers of two, so they change a gradient's bits only on overflow or underflow.
-The scale is not stored with the model, so a restarted rank starts again from the initial scale.
+A restarted rank starts again from the initial scale, unless the script passes its `LossScale` to `Model.track`.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Mapping
 
 from paramserver.errors import InvalidArgument
 
@@ -45,6 +46,14 @@ class LossScale:
         self._least = float(least)
         self._most = float(most)
         self._finite = 0
+
+    def state_dict(self) -> dict[str, float]:
+        """Return the state that `Model.track` stores."""
+        return {"value": self.value, "finite": self._finite}
+
+    def load_state_dict(self, state: Mapping[str, float]) -> None:
+        """Restore a result of `state_dict`."""
+        self.value, self._finite = state["value"], int(state["finite"])
 
     def update(self, skipped: bool) -> None:
         """Adjust the scale after a step. `skipped` is true if the step was skipped because a gradient was not finite.

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import islice
@@ -48,7 +49,7 @@ from paramserver.worker.tables.lookup import RowReader
 from paramserver.worker.tables.missing_rows import check_rows_loaded
 from paramserver.worker.transport.network import Network, PushMethod
 from paramserver.worker.transport.refusals import LeaseGone, to_error
-from paramserver.worker.transport.retry import Backoff, BackoffOptions, note_transfer
+from paramserver.worker.transport.retry import BUDGET, Backoff, BackoffOptions, note_transfer
 from paramserver.worker.types.consistency import LINEARIZABLE
 
 log = logging.getLogger("paramserver")
@@ -123,6 +124,8 @@ class Initializer:
         """The computed initial values. They are kept if the lease is lost, so that they need not be computed again."""
         self.state = ""
         """A description of the current activity, for timeout messages."""
+        self.alive_s = -math.inf
+        """When another client was last seen to hold the initialization lease (`retry.Peers`)."""
         self._unsent_rows = rows
         self._sent = False
 
@@ -228,6 +231,9 @@ class Initializer:
             await with_background(self._send_and_open(model, initial, claim.epoch), self._renew(model, claim.epoch))
         elif not claim.open:
             self.state = f"model {model.spec.name!r} is being initialized by {claim.holder}"
+            self.alive_s = asyncio.get_running_loop().time()
+            if (budget := BUDGET.get(None)) is not None:
+                budget.peers = self
         return claim.granted
 
     async def _send_and_open(self, model: Description, initial: Initial, epoch: int) -> None:

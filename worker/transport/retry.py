@@ -198,7 +198,7 @@ class Budget:
             why = f"{why}; {diagnosis}" if why else diagnosis
         since = " of its last progress" * (self._deadline_s > self._began_s + self.timeout_s)
         if self.peers is not None and self.renews and self.peers.alive_s > self._clock() - self.timeout_s:
-            cause = f"{self.what} has waited {PEER_WAIT_S:g} s for a rank that holds its lease"
+            cause = f"{self.what} has waited {PEER_WAIT_S:g} s for a worker that holds its lease"
             return DeadlineExceeded(cause, "check whether that worker hangs, or pass a longer timeout", why=why)
         hint = f"{_hint(why)}; {self.advice}" if self.advice else _hint(why)
         return DeadlineExceeded(f"{self.what} was not done within {self.timeout_s:g} s{since}", hint, why=why)

@@ -21,7 +21,7 @@ _CAUSES = {
     rehearsal.RANDOM: "the random state of {} is not restored; call track(), and draw each batch within its step",
     rehearsal.TENSOR: (
         "the batch or the loss depends on state that is not tracked, such as an iterator or a counter, "
-        "or on weights that were not pulled after the restart"
+        "or on weights that were not pulled after the restart; pass such state to track(), and pull after that call"
     ),
     rehearsal.TRACKED: "the state of {} is restored incompletely, or is computed from an untracked value",
 }

@@ -19,6 +19,7 @@ from paramserver.consensus.runtime.interface import Committed, Refused
 from paramserver.model.spec import STEP_MAX
 from paramserver.server.calls.futures import result_of
 from paramserver.server.calls.handlers import Context
+from paramserver.server.features import LARGE_STATE, require
 from paramserver.server.shard.leader.leader import ShardLeader
 from paramserver.server.shard.machine.commands import Small, encode
 from paramserver.server.shard.machine.masks import ranks_in
@@ -26,6 +27,7 @@ from paramserver.server.shard.machine.rank_values import AddGathered, PutState, 
 from paramserver.server.shard.machine.results import RejectReason, StatusResult
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import read
+from paramserver.wire.record_parts import PART_KEYS
 
 WAIT_MS_MAX = 10_000
 _REASONS = {
@@ -73,10 +75,12 @@ class RankValuesService:
                 return pb.GatherResponse(missing=ranks_in(missing))
 
     async def put_state(self, request: pb.PutStateRequest, context: Context) -> pb.PutStateResponse:
-        command = read(PutState, request.put)
+        command = read(PutState, request.part if request.HasField("part") else request.put)
         _check_step(command.step)
         leader = self._leader_for(request.cluster, request.group, command.model)
         leader.serving(command.model, command.generation)
+        if command.key in PART_KEYS:
+            require(LARGE_STATE, leader.lacking, "tracked state of more than 1 MiB")
         await commit(leader, command)
         return pb.PutStateResponse()
 

@@ -8,7 +8,7 @@ import paramserver
 from paramserver import errors
 from paramserver.lab.simulation.unattended.programs import sleep
 from paramserver.worker.transport import retry
-from tests.simulation.api.tracked_job import ONES, job, opened
+from tests.simulation.api.tracked_job import INITIAL, ONES, job, opened
 
 
 def stopping(model, reach, last=2, until=100):
@@ -124,7 +124,11 @@ def test_a_call_waits_for_a_live_rank_and_names_it(cluster, caplog, call):
 @pytest.mark.parametrize("call", ["step", "gather"])
 @pytest.mark.parametrize(
     ("cause", "message"),
-    [("hangs", "has waited 60 s for a rank that holds its lease"), ("dies", "within 30 s"), ("timeout", "within 35 s")],
+    [
+        ("hangs", "has waited 60 s for a worker that holds its lease"),
+        ("dies", "within 30 s"),
+        ("timeout", "within 35 s"),
+    ],
 )
 def test_the_wait_for_a_rank_ends(cluster, monkeypatch, call, cause, message):
     monkeypatch.setattr(retry, "PEER_WAIT_S", 60.0)
@@ -134,3 +138,16 @@ def test_the_wait_for_a_rank_ends(cluster, monkeypatch, call, cause, message):
         clients[0].kill()
     with pytest.raises(errors.DeadlineExceeded, match=message):
         make(waiting, timeout=35 if cause == "timeout" else None)
+
+
+def test_opening_waits_for_a_live_worker_that_sends_the_initial_values(cluster):
+    def slow():
+        sleep(50)
+        return INITIAL
+
+    options = {"optimizer": paramserver.sgd(1), "ranks": 2}
+    shapes = {"w": INITIAL["w"].shape}
+    first = cluster.start_thread(lambda: cluster.connect().model("m", shapes, initial=slow, timeout=99, **options))
+    sleep(1)
+    assert cluster.connect().model("m", initial=INITIAL, rank=1, **options).step == 0
+    first.result()

@@ -11,6 +11,7 @@ import paramserver
 from paramserver import errors
 from paramserver.lab.simulation.unattended.programs import sleep
 from paramserver.worker.cluster.rank_values import RankValueCalls
+from tests.simulation import counted_events
 from tests.simulation.api.tracked_job import ONES, job, opened, worker
 
 
@@ -195,3 +196,70 @@ def test_a_tracked_array_that_the_loop_replaces_is_reported(client):
     model.push(ONES).result()
     with pytest.raises(errors.InvalidArgument, match=r"`hidden\[...\] = values`"):
         next(steps)
+
+
+@pytest.mark.parametrize("mode", [paramserver.bsp(), paramserver.asp()], ids=["bsp", "asp"])
+@pytest.mark.parametrize("pause_s", [0, 0.1], ids=["before the record", "after the record"])
+def test_state_counts_each_event_of_a_stream_once(cluster, mode, pause_s):
+    source = counted_events.MemorySource(20, 12)
+
+    def run(client, kill_at=None):
+        model = counted_events.counter(client, mode=mode)
+        model.track(totals=(totals := {"events": 0}))
+        for batch in model.stream(source, batch_size=8, follow=False):
+            if model.step == kill_at:
+                sleep(pause_s) if pause_s else None
+                client.kill()
+                return None
+            counted_events.push(model, batch)
+            totals["events"] += len(batch)
+        return totals["events"]
+
+    run(cluster.connect(), kill_at=2)
+    sleep(11)
+    assert run(client := cluster.connect()) == 32
+    assert counted_events.miscounted(client, source) == []
+
+
+@pytest.mark.parametrize("kill_at", [6, 7, 9])
+def test_state_of_several_megabytes_survives_a_kill(cluster, kill_at):
+    def train(model, reach):
+        model.track(large=(large := np.zeros(5 << 17)))
+        for step in model.steps(4):
+            reach()
+            sleep(0.002)  # Some parts are stored, but the head is not.
+            reach()
+            large[:: step + 1] += 1
+            model.push(ONES).result()
+            reach()
+        return large[[0, 1, 2, -1]].tolist()
+
+    assert worker(cluster, "large", 0, train, kill_at=kill_at + 1) == [4, 1, 2, 2]
+
+
+def test_large_state_is_one_record_of_a_checkpoint_and_has_a_limit(client, tmp_path):
+    large = np.arange(3 << 17, dtype=np.float64)
+    trained(client, "large", large=large).save(tmp_path / "large.npz")
+    with np.load(tmp_path / "large.npz") as saved:
+        assert [name for name in saved if name.startswith("state/")] == ["state/0"]
+    client.load(tmp_path / "large.npz", name="loaded")
+    opened(client, "loaded").track(large=(restored := np.zeros_like(large)))
+    assert (restored == large).all()
+    with pytest.raises(errors.InvalidArgument, match="the limit is 16777216"):
+        opened(client, "too large").track(large=np.zeros(17 << 17))
+
+
+def test_a_loss_scale_is_restored(client):
+    (scale := paramserver.LossScale(grow_after=2)).update(skipped=True)
+    scale.update(skipped=False)
+    trained(client, "scaled", scale=scale).track(scale=(restored := paramserver.LossScale(grow_after=2)))
+    assert restored.value == 2**14
+    restored.update(skipped=False)
+    assert restored.value == 2**15
+
+
+def test_a_new_rank_gets_the_counters_of_rank_0_and_keeps_its_generator(client):
+    trained(client, "resized", rng=np.random.default_rng(0), progress={"best": 3}).close()
+    model = opened(client, "resized", 1, 2, change=paramserver.Change(ranks=2))
+    model.track(rng=(rng := np.random.default_rng(1)), progress=(progress := {"best": 9}))
+    assert (progress, rng.random()) == ({"best": 3}, np.random.default_rng(1).random())

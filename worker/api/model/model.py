@@ -338,7 +338,7 @@ class Model:
                 objects with `state_dict()` and `load_state_dict()`, or objects whose attributes hold such values.
 
         Raises:
-            InvalidArgument: An object cannot be restored in place, such as a number, or the state is too large.
+            InvalidArgument: An object cannot be restored in place, such as a number, or the state exceeds 16 MiB.
             FailedPrecondition: The handle has no rank or has begun training, or the stored state does not match.
             DeadlineExceeded: The call timed out.
 

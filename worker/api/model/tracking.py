@@ -15,7 +15,7 @@ from types import FrameType
 from typing import Any
 
 from paramserver.errors import FailedPrecondition, Gone, InvalidArgument
-from paramserver.wire.records import STATE_BYTES_MAX, TRACKED_KEY, Record
+from paramserver.wire.records import LARGE_STATE_BYTES_MAX, TRACKED_KEY, Record
 from paramserver.worker import plain_data
 from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.api.model.loop import is_script
@@ -175,7 +175,7 @@ class Tracker:
             "kept": {name: one.facts for name, one in states.items() if one.facts},
             "random": global_state(),
         }
-        return plain_data.dumps(state, "the tracked state", STATE_BYTES_MAX, devices=True)
+        return plain_data.dumps(state, "the tracked state", LARGE_STATE_BYTES_MAX, devices=True)
 
 
 class _Variables:

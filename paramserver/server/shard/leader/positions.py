@@ -17,7 +17,7 @@ def check_position(shard: Shard, value: bytes) -> None:
         raise invalid("position", "a push to the group of block 0", "another group")
     if len(value) > POSITION_BYTES_MAX:
         raise invalid("position", f"at most {POSITION_BYTES_MAX} bytes", f"{len(value)} bytes", reason=Reason.TOO_LARGE)
-    if POSITION_KEY not in shard.values.tracked and len(shard.values.tracked) >= KEYS_MAX:
+    if not shard.values.has_room_for(POSITION_KEY):
         raise invalid("position", f"at most {KEYS_MAX} kinds of state", "one more", reason=Reason.TOO_LARGE)
 
 

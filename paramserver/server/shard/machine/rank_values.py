@@ -18,6 +18,7 @@ from paramserver.server.shard.machine.masks import WORD_BITS, mask_of
 from paramserver.server.shard.machine.step_state import Pin
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.frames import mask_bytes
+from paramserver.wire.record_parts import PART_KEYS
 from paramserver.wire.records import GATHER_BYTES_MAX, KEY_BYTES_MAX, STATE_BYTES_MAX, Record
 
 GATHER_STEPS_KEPT = 2
@@ -173,7 +174,7 @@ class RankValues:
         pushes that this version of the model's first block contains.
         """
         _check_size(command, STATE_BYTES_MAX)
-        if len({command.key, *self.tracked}) > KEYS_MAX:
+        if not self.has_room_for(command.key):
             raise ValuesRejected(f"more than {KEYS_MAX} kinds of state")
         ranks = self.tracked.get(command.key, {})
         before = ranks.get(command.rank, ())
@@ -186,6 +187,9 @@ class RankValues:
         kept = tuple(own[step] for step in sorted({*pinned, *steps[-RECORDS_KEPT:]}))
         size = self.tracked_bytes + sum(len(one.value) for one in kept) - sum(len(one.value) for one in before)
         return replace(self, tracked={**self.tracked, command.key: {**ranks, command.rank: kept}}, tracked_bytes=size)
+
+    def has_room_for(self, key: str) -> bool:
+        return key in self.tracked or len({key, *self.tracked}.difference(PART_KEYS)) <= KEYS_MAX
 
     def newest(self, key: str, rank: int, step: int) -> Record | None:
         """Return the newest record of this key and rank whose step is at most `step`."""
