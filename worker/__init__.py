@@ -11,6 +11,7 @@ The packages are, in reading order:
 - `cluster/` finds the leaders and holds leases, and `transport/` manages the connections.
 - `concurrency/` runs the client's event loop on a background thread.
 - `checkpoint/` saves and loads models, and `publish/` publishes weights and follows them.
+- `tracking/` captures and restores a script's own state.
 - `bundled/` has the networks and data of `paramserver worker`.
 - `adapters/` integrates PyTorch, JAX and other frameworks. You can read the other packages without it.
 

@@ -1,4 +1,4 @@
-"""Asks the servers which ranks a slow call is waiting for, and whether they are alive (S32 live-ranks).
+"""Asks the servers which ranks a slow call is waiting for, and whether they are alive (S33 live-ranks).
 
 Messages can then name these ranks and their hosts, and a default timeout can wait for them.
 """

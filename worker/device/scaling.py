@@ -48,11 +48,11 @@ class LossScale:
         self._finite = 0
 
     def state_dict(self) -> dict[str, float]:
-        """Return the state that `Model.track` stores."""
+        """Return the state that `Model.track` stores. This method never raises."""
         return {"value": self.value, "finite": self._finite}
 
     def load_state_dict(self, state: Mapping[str, float]) -> None:
-        """Restore a result of `state_dict`."""
+        """Restore a result of `state_dict`. This method never raises for such a result."""
         self.value, self._finite = state["value"], int(state["finite"])
 
     def update(self, skipped: bool) -> None:

@@ -1,4 +1,4 @@
-"""Stores whether a rank has left its training loop early, as with `break` (S31 ended-loops).
+"""Stores whether a rank has left its training loop early, as with `break` (S32 ended-loops).
 
 The stored value is called a mark. A restarted worker reads its rank's mark, so that it does not train on. A rank that
 waits for a step reads the marks of the awaited ranks, so that it does not wait for a rank that has stopped.

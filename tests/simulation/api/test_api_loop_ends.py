@@ -1,5 +1,6 @@
-"""A loop that has ended stays ended (S31 ended-loops), and a live rank is no failure (S32 live-ranks)."""
+"""A loop that has ended stays ended (S32 ended-loops), and a live rank is no failure (S33 live-ranks)."""
 
+import asyncio
 from contextlib import suppress
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 import paramserver
 from paramserver import errors
 from paramserver.lab.simulation.unattended.programs import sleep
+from paramserver.worker.push.initial_values import Initializer
 from paramserver.worker.transport import retry
 from tests.simulation.api.tracked_job import INITIAL, ONES, job, opened
 
@@ -140,14 +142,16 @@ def test_the_wait_for_a_rank_ends(cluster, monkeypatch, call, cause, message):
         make(waiting, timeout=35 if cause == "timeout" else None)
 
 
-def test_opening_waits_for_a_live_worker_that_sends_the_initial_values(cluster):
-    def slow():
-        sleep(50)
-        return INITIAL
+def test_opening_waits_for_a_live_worker_that_sends_the_initial_values(cluster, monkeypatch):
+    send = Initializer._send_and_open
 
+    async def slowly(*arguments):
+        await asyncio.sleep(50)
+        await send(*arguments)
+
+    monkeypatch.setattr(Initializer, "_send_and_open", slowly)
     options = {"optimizer": paramserver.sgd(1), "ranks": 2}
-    shapes = {"w": INITIAL["w"].shape}
-    first = cluster.start_thread(lambda: cluster.connect().model("m", shapes, initial=slow, timeout=99, **options))
+    first = cluster.start_thread(lambda: cluster.connect().model("m", initial=INITIAL, timeout=99, **options))
     sleep(1)
     assert cluster.connect().model("m", initial=INITIAL, rank=1, **options).step == 0
     first.result()

@@ -141,7 +141,8 @@ def connect(
             `PARAMSERVER_SESSION` for `session_file`. `paramserver launch` sets both.
         name: The client's name in status output and errors. The default is the host name and process ID.
         timeout: Seconds, for this call and as the default of later calls. The maximum is one day. If you pass none, a
-            call fails only after 30 s in which neither the call nor a recovery of the servers has progressed.
+            call fails only after 30 s in which neither the call nor a recovery of the servers has progressed. A wait
+            for a rank that holds its lease then lasts up to an hour.
         session_file: A file that stores the session, so that a restarted program regains its rank immediately. Pass a
             path, or a function that maps the hexadecimal cluster ID to a path. If the cluster was recreated since the
             file was written, `connect` raises an error for a path, and starts a new session for a function. If None,

@@ -53,7 +53,7 @@ def finished(name: str, step: int, until: int, servers: Iterable[str], unit: str
 def finish_pushes(models: Iterable[TrainingLoop], error: BaseException | None) -> None:
     """Wait for the pushes that the script has not waited for, unless it exits because of a failure.
 
-    A loop that the script has left early is then marked as closed (S31 ended-loops).
+    A loop that the script has left early is then marked as closed (S32 ended-loops).
 
     Raises:
         OutcomeUnknown: One of them has failed or is unfinished, which the script would otherwise never learn.
@@ -249,7 +249,7 @@ class TrainingLoop:
             with self.iteration():
                 yield step
 
-    # --- a loop that ends early (S31 ended-loops)
+    # --- a loop that ends early (S32 ended-loops)
 
     def _enter(self, until: int) -> bool:
         """Return whether a loop with steps left may run."""

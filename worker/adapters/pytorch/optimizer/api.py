@@ -105,7 +105,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 groups, and "error" for a model without them. A model created for a `torch.optim` optimizer always has
                 parameter groups.
             timeout: The timeout of every call, in seconds. If you pass a client, the default is the client's timeout.
-                Otherwise it is 600 for a model with parameter groups, and 30 for a model without them.
+                Otherwise it is 600 for a model with parameter groups, and 30 for a model without them. With a default,
+                a step waits up to an hour for a rank that holds its lease.
             max_grad_norm: The global norm to which the mean gradient is clipped. `grad_norm` then reports the norm.
             process_group: The processes that together form one rank. They must all make the same calls, and `rank` and
                 `ranks` then count process groups. The default is the group of a DDP or FSDP2 module. For any other
