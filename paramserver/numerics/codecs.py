@@ -366,8 +366,8 @@ def scan(codec: int, payload: bytes | memoryview, largest: float = math.inf) -> 
 
     The payload may have any size and codec. False can also mean that the values were not checked.
     """
-    peak, crc = Scan()
-    if kernels.native is not None and codec in _COMPILED and len(payload) % _ITEM_BYTES[Codec(codec)] == 0:
+    peak, crc = math.nan, None
+    if kernels.native is not None and codec in _COMPILED and len(payload) % _ITEM_BYTES[codec] == 0:
         peak, crc = kernels.native.scan(codec, payload, True)
     return crc32c(payload) if crc is None else crc, peak <= min(largest, FLOAT_MAX)
 

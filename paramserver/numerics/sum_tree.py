@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from typing import TypeAlias
 
 import numpy as np
 
@@ -57,16 +58,13 @@ def tree(ranks: int) -> tuple[TreeNode, ...]:
     return tuple(TreeNode(left, right, parent) for (left, right), parent in zip(children, parents, strict=True))
 
 
-@dataclass(slots=True)
-class _Partial:
-    """The sum of a subtree.
+_Partial: TypeAlias = "tuple[Values | None, Flat | None]"
+"""The sum of a subtree, which is None if all its contributions were empty. The second item is the same array if later
+additions may overwrite it, and None if the array is a rank's contribution.
+"""
 
-    `values` is None if all contributions in the subtree were empty. `owned` is the same array as `values` if later
-    additions may overwrite it, and None if the array is a rank's contribution.
-    """
 
-    values: Values | None
-    owned: Flat | None = None
+_NOT_SCANNED = codecs.Scan()
 
 
 class TreeSum:
@@ -75,13 +73,15 @@ class TreeSum:
     It holds at most ceil(ranks / 2) contributions, and at most as many partial sums.
     """
 
-    __slots__ = ("_nodes", "_partials", "_root", "scan")
+    __slots__ = ("_missing", "_nodes", "_partials", "_root", "scan")
 
     def __init__(self, ranks: int) -> None:
         self._nodes = tree(ranks)
+        self._missing = (1 << ranks) - 1
+        """A bit mask of the ranks that have not contributed."""
         self._partials: dict[int, _Partial] = {}
         self._root: Flat | None = None
-        self.scan = codecs.Scan()
+        self.scan = _NOT_SCANNED
         """The largest magnitude and the checksum of the complete sum, if the last addition computed them."""
 
     def add(self, rank: int, values: Values | None, out: Flat | None = None) -> bool:
@@ -92,30 +92,29 @@ class TreeSum:
         """
         if out is not None:
             self._root = out
-        node = rank
-        if not 0 <= rank < self._leaves() or self._covered(rank):
+        if rank < 0 or not self._missing >> rank & 1:
             raise ValueError(f"rank {rank} is unknown or has contributed")
-        partial = _Partial(values)
+        self._missing ^= 1 << rank
+        node = rank
+        partial: _Partial = values, None
         while (parent := self._nodes[node].parent) >= 0:
-            left, right = self._nodes[parent].left, self._nodes[parent].right
-            other = self._partials.pop(right if node == left else left, None)
+            above = self._nodes[parent]
+            other = self._partials.pop(above.right if node == above.left else above.left, None)
             if other is None:
                 break
-            pair = (partial, other) if node == left else (other, partial)
-            partial = self._combine(*pair, final=self._nodes[parent].parent < 0)
-            node = parent
+            left, right = (partial, other) if node == above.left else (other, partial)
+            node, partial = parent, self._combine(left, right, final=above.parent < 0)
         self._partials[node] = partial
-        return self.complete
+        return not self._missing
 
     @property
     def complete(self) -> bool:
-        return len(self._nodes) - 1 in self._partials
+        return not self._missing
 
     @property
     def empty(self) -> bool:
         """Whether the sum is complete and every contribution was empty."""
-        root = self._partials.get(len(self._nodes) - 1)
-        return root is not None and root.values is None
+        return not self._missing and self._partials[len(self._nodes) - 1][0] is None
 
     def finish(self, out: Flat) -> Flat:
         """Write the complete sum to `out` and return `out`.
@@ -123,41 +122,29 @@ class TreeSum:
         Nothing is copied if the final addition already wrote to `out`. There is no final addition if the tree has only
         one rank, or if one child of the root is empty.
         """
-        root = self._partials[len(self._nodes) - 1]
-        if root.values is None:
+        total, _ = self._partials[len(self._nodes) - 1]
+        if total is None:
             out.fill(0.0)
-        elif root.values is not out:
-            codecs.floats(root.values, out)
+        elif total is not out:
+            codecs.floats(total, out)
         return out
 
     def _combine(self, left: _Partial, right: _Partial, *, final: bool) -> _Partial:
-        if left.values is None:
-            return right
-        if right.values is None:
-            return left
+        (one, one_owned), (other, other_owned) = left, right
+        if one is None or other is None:
+            return right if one is None else left
         if final and self._root is not None:
             target = self._root
-        elif left.owned is not None:
-            target = left.owned
-        elif right.owned is not None:
-            target = right.owned
+        elif one_owned is not None:
+            target = one_owned
+        elif other_owned is not None:
+            target = other_owned
         else:
-            target = np.empty(left.values.size, FLOAT)
-        scan = codecs.add(left.values, right.values, target, checksum=final)
+            target = np.empty(one.size, FLOAT)
+        scan = codecs.add(one, other, target, checksum=final)
         if final:
             self.scan = scan
-        return _Partial(target, owned=target)
-
-    def _leaves(self) -> int:
-        return (len(self._nodes) + 1) // 2
-
-    def _covered(self, rank: int) -> bool:
-        node = rank
-        while node >= 0:
-            if node in self._partials:
-                return True
-            node = self._nodes[node].parent
-        return False
+        return target, target
 
 
 def weighted(values: Values, weight: int) -> Values:

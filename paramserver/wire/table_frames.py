@@ -129,16 +129,16 @@ def _spans(tables: Sequence[TableSpec], head: memoryview, total: int) -> list[sl
 
 def cut(buffers: Iterable[Bytes], size: int, *, head: int = 0, tail: int = 0) -> list[npt.NDArray[np.uint8]]:
     """Copy the buffers into pieces of `size` bytes, each with `head` spare bytes before and `tail` after."""
-    sources = [np.frombuffer(buffer, np.uint8) for buffer in buffers if len(buffer)]
-    total = sum(map(len, sources))
-    pieces = [np.empty(head + min(size, total - start) + tail, np.uint8) for start in range(0, total, size)]
-    done = 0
-    for source in sources:
-        while len(source):
-            number, offset = divmod(done, size)
-            count = min(size - offset, len(source))
-            pieces[number][head + offset : head + offset + count] = source[:count]
-            source, done = source[count:], done + count
+    sources = list(filter(len, buffers))
+    left, pieces, room = sum(map(len, sources)), [], memoryview(b"")
+    for source in map(memoryview, sources):
+        while source:
+            if not room:
+                pieces.append(np.empty(head + min(size, left) + tail, np.uint8))
+                room = pieces[-1].data[head : head + min(size, left)]
+            count = min(len(room), len(source))
+            room[:count] = source[:count]
+            room, source, left = room[count:], source[count:], left - count
     return pieces
 
 

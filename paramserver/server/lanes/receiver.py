@@ -81,7 +81,7 @@ class RunReceiver:
         """Receive the bytes that have arrived. Return False at the end of the stream."""
         buffer = np.empty(READ_AHEAD_BYTES, np.uint8).data
         if count := self._socket.recv_into(buffer):
-            self._unread = memoryview(b"".join((self._unread, buffer[:count])))
+            self._unread = memoryview(b"".join((self._unread, buffer[:count]))) if self._unread else buffer[:count]
         elif self._unread:
             raise lanes.LaneBroken(lanes.CUT_SHORT)
         return bool(count)

@@ -6,9 +6,9 @@ single blocks gets single blocks.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
 
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
@@ -26,15 +26,6 @@ from paramserver.wire.runs import BlockReply, Reply
 
 Due: TypeAlias = Mapping[Request, Sequence[int]]
 """The ascending indexes of the blocks to which each request gets a response."""
-
-
-class _Form(NamedTuple):
-    """What an acknowledgement depends on besides the blocks. Streams with equal forms share it."""
-
-    step: int
-    wanted: tuple[int, ...]
-    codec: Codec
-    wants_digests: bool
 
 
 class PushResponder:
@@ -86,15 +77,27 @@ class PushResponder:
             scalars=summed.squares,
         )
 
-    def _acknowledge(self, due: Due, status: BlockStatus, identical: Container[int] = ()) -> None:
-        """Respond with the blocks' current versions. `identical` has the blocks to which all ranks sent the same."""
-        alike: dict[tuple[Any, ...], list[RankStream]] = {}
+    def _acknowledge(self, due: Due, status: BlockStatus, identical: frozenset[int] = frozenset()) -> None:
+        """Respond with the blocks' current versions. `identical` has the blocks to which all ranks sent the same.
+
+        Requests that need the same reply share it. If the apply thread has not encoded the weights in the requested
+        codec, the sum thread does so first.
+        """
+        alike: dict[tuple[Any, ...], list[Request]] = {}
         for request, indexes in due.items():
             hello = request.stream.hello
-            key = tuple(indexes), request.step, request.wanted, hello.weights_codec, hello.want_sums
-            alike.setdefault(key, []).append(request.stream)
-        for (indexes, *form), streams in alike.items():
-            self._respond(streams, _Form(*form), status, self._states_of(indexes), identical)
+            form = *indexes, request.step, request.wanted, hello.weights_codec, hello.want_sums
+            alike.setdefault(form, []).append(request)
+        for requests in alike.values():
+            request = requests[0]
+            for first, states in self._states_of(due[request]):
+                reply = self._acknowledgement(request, status, first, states)
+                reply.identical = bool(identical) and identical.issuperset(range(first, first + len(states)))
+                if request.wanted and (unencoded := self._add_weights(reply, request, first, states)):
+                    encode, send = partial(_encode_weights, reply, unencoded), partial(self._send_encoded, requests)
+                    self._leader.effects.post(self._leader.run, SUM_THREAD, encode, send)
+                else:
+                    self._send(requests, reply)
 
     def _states_of(self, indexes: Iterable[int]) -> list[tuple[int, list[BlockVersion]]]:
         """Divide the blocks into those that share a reply. Return the first index and the states of each share."""
@@ -108,70 +111,49 @@ class PushResponder:
             following = index + 1, state.version, state.clocks
         return spans
 
-    def _respond(
-        self,
-        streams: list[RankStream],
-        form: _Form,
-        status: BlockStatus,
-        spans: list[tuple[int, list[BlockVersion]]],
-        identical: Container[int],
-    ) -> None:
-        """Send the acknowledgements. If the apply thread has not encoded the weights, the sum thread does so first."""
-        for first, states in spans:
-            reply = self._acknowledgement(form, status, first, states, identical)
-            unencoded = self._add_weights(reply, form, first, states) if form.wanted else ()
-            if unencoded:
-                encode, send = partial(_encode_weights, reply, unencoded), partial(self._send_encoded, streams)
-                self._leader.effects.post(self._leader.run, SUM_THREAD, encode, send)
-            else:
-                self._send(streams, reply)
-
-    def _acknowledgement(
-        self, form: _Form, status: BlockStatus, first: int, states: list[BlockVersion], identical: Container[int]
-    ) -> Reply:
+    def _acknowledgement(self, request: Request, status: BlockStatus, first: int, states: list[BlockVersion]) -> Reply:
         """Build a reply without weights. A rank uses each CRC to check that its copy of the block is current."""
-        info, blocks = self.info, []
+        info, blocks, wants_digests = self.info, [], request.stream.hello.want_sums
         warnings: tuple[str, ...] = ()
         for index, state in enumerate(states, first):
-            digest = state.digest_of(state.version) or b"" if form.wants_digests else b""
+            digest = state.digest_of(state.version) or b"" if wants_digests else b""
             blocks.append(BlockReply(Codec.FP32, state.crc, b"", state.norm, 0, digest))
             warnings += self.shard.warnings(info.block_at(index))
         return Reply(
             status=status,
             block=info.block_at(first),
-            step=form.step,
+            step=request.step,
             version=states[0].version,
             blocks=blocks,
             view=info.view.number,
             term=self._leader.term,
             clocks=states[0].clocks,
-            identical=all(map(identical.__contains__, range(first, first + len(states)))),
             warnings=warnings,
             bundles=self._bundles,
-            learning_rate=info.steps.rate_at(form.step) if form.wants_digests else None,
+            learning_rate=info.steps.rate_at(request.step) if wants_digests else None,
         )
 
     def _add_weights(
-        self, reply: Reply, form: _Form, first: int, states: list[BlockVersion]
+        self, reply: Reply, request: Request, first: int, states: list[BlockVersion]
     ) -> list[tuple[BlockReply, Encodings]]:
         """Put the wanted weights into the reply, and return the blocks whose weights are not encoded yet."""
         unencoded = []
         for index, (block, state) in enumerate(zip(reply.blocks, states, strict=True), first):
-            if index in form.wanted and state.encodings is not None:
-                block.codec = self.info.codec_of(self.info.numbers[index], form.codec)
+            if index in request.wanted and state.encodings is not None:
+                block.codec = self.info.codec_of(self.info.numbers[index], request.stream.hello.weights_codec)
                 if (encoded := state.encodings.ready(block.codec)) is None:
                     unencoded.append((block, state.encodings))
                 else:
                     _, block.payload, block.crc = encoded
         return unencoded
 
-    def _send(self, streams: list[RankStream], reply: Reply) -> None:
-        for stream in streams:
-            if stream.state is StreamState.OPEN:
-                self._leader.effects.post(stream.sink.reply, reply)
+    def _send(self, requests: list[Request], reply: Reply) -> None:
+        for request in requests:
+            if request.stream.state is StreamState.OPEN:
+                self._leader.effects.post(request.stream.sink.reply, reply)
 
-    def _send_encoded(self, streams: list[RankStream], reply: Reply) -> None:
-        self._send(streams, reply)
+    def _send_encoded(self, requests: list[Request], reply: Reply) -> None:
+        self._send(requests, reply)
         self._leader.effects.flush()
 
 
