@@ -102,7 +102,7 @@ class Saver:
 
     def why(self) -> str:
         if self._puller is None:
-            takes_turns = self.step is None and self.model is not None and self.model.spec.tables
+            takes_turns = self.step is None and self.model is not None
             return self._catalogue.problem or ("waiting for another save or copy of the model" if takes_turns else "")
         problems = [f"group {group}: {problem}" for group, problem in sorted(self._puller.problems.items())]
         return "; ".join([f"waiting for all blocks to reach version {self.step}", *problems])

@@ -14,7 +14,6 @@ from dataclasses import replace
 
 import numpy as np
 
-from paramserver.common.conditions import Condition
 from paramserver.errors import FailedPrecondition, Gone, NotFound
 from paramserver.model.companions import store_of
 from paramserver.model.layout import Layout
@@ -54,8 +53,8 @@ async def read_with_shared_state(
     for _ in range(ATTEMPTS_MAX):
         try:
             pin = await catalogue.pin(model, wanted)
-        except FailedPrecondition as error:
-            if wanted is None or step is not None or error.condition == Condition.PINNED:
+        except FailedPrecondition:
+            if wanted is None or step is not None:
                 raise
             wanted = None
             continue

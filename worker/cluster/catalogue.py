@@ -504,16 +504,18 @@ class Catalogue:
         answer = await self._of(model, self._command(Method.SET_LEARNING_RATE, request))
         return int(answer.from_step)
 
-    async def pin(self, model: Description, step: int | None) -> PinGrant:
+    async def pin(self, model: Description, step: int | None, *, wait: bool = True) -> PinGrant:
+        """Pin a version. A model has at most one pin, so wait for an existing pin to end, unless `wait` is False.
+
+        That pin may belong to a subscriber that copies tables, or to a worker that was killed during a save.
+        """
         request = pb.PinModelRequest(model=model.model, generation=model.generation, step=step)
         while True:
             try:
                 answer = await self._of(model, self._command(Method.PIN_MODEL, request))
                 return read(PinGrant, answer)
             except FailedPrecondition as error:
-                # A model can have only one pin at a time. If the model has tables, subscribers pin it briefly and often
-                # to copy them. Wait for the current pin to be released instead of failing.
-                if not model.spec.tables or error.condition != Condition.PINNED:
+                if not wait or error.condition != Condition.PINNED:
                     raise
             await asyncio.sleep(PIN_RETRY_S)
 

@@ -104,7 +104,8 @@ class RankValueCalls:
     async def all(self, steps: tuple[int, ...]) -> tuple[Record, ...]:
         """Return the newest record of every key and rank. The records of rank `r` are read as of step `steps[r]`."""
         _, index = await self.get(max(steps))
-        saved = (one for one in index if one.key not in UNSAVED_KEYS)
+        # The index is in the order of arrival, which must not change a checkpoint.
+        saved = sorted((one for one in index if one.key not in UNSAVED_KEYS), key=lambda one: (one.key, one.rank))
         found = [(await self.get(steps[one.rank], one.key, one.rank))[0] for one in saved]
         return tuple(record for record in found if record is not None)
 

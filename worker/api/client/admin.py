@@ -153,7 +153,7 @@ class ModelAdmin:
 
         The file contains the weights, buffers, optimizer state, step, learning rate changes and the ranks' tracked
         state. Models above 256 MiB and the rows of tables are not held in memory. They pass through temporary files
-        next to `path`, which need as much space again. Each model allows one save at a time.
+        next to `path`, which need as much space again. Saves of one model take turns.
 
         Args:
             name: The model's name.
@@ -175,7 +175,7 @@ class ModelAdmin:
             NotFound: The model does not exist.
             InvalidArgument: The path is invalid, `safetensors` is not installed, or the name belongs to published
                 weights.
-            FailedPrecondition: The step is in the past, or another save is running.
+            FailedPrecondition: The step is in the past, or four other models are being saved.
             CheckpointError: The file could not be written.
             DeadlineExceeded: The call timed out.
         """
@@ -389,7 +389,7 @@ class ModelAdmin:
                 if exact and (version := await saver.lowest_version(model)) != step:
                     raise Gone(f"the servers are at step {version}", version=version)
                 try:
-                    pin = await self._catalogue.pin(model, step if exact else None)
+                    pin = await self._catalogue.pin(model, step if exact else None, wait=False)
                     break
                 except FailedPrecondition as error:
                     if error.condition not in BUSY:
