@@ -71,6 +71,7 @@ nav:
       - when-to-use.md
       - Overview and installation: repository/README.md
       - Tutorials:
+          - Port a NumPy script: tutorial-numpy.md
           - Learn from a stream: tutorial-online.md
           - Train through the servers: tutorial.md
           - Keep DDP: tutorial-run.md
