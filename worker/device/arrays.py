@@ -272,6 +272,8 @@ def _of(value: Any) -> str:
 
 def device_of(arrays: Any) -> int | None:
     """Return the device index if all values are CuPy arrays on the same device, and None otherwise."""
+    if "cupy" not in sys.modules:
+        return None
     if not isinstance(arrays, Mapping) or not arrays or not all(map(is_cupy, arrays.values())):
         return None
     numbers = {int(array.device.id) for array in arrays.values()}

@@ -60,16 +60,24 @@ class Contributions:
         if gradient is None or has_no_tensor or block in self._empty:
             return Contribution(self.kind if gradient is None else PushKind.EMPTY, want_weights=want_weights)
         codec = control.selection.codecs.get(block, self._codec)
-        if isinstance(gradient, Encoded):
-            payload = gradient.shorts[place].data.cast("B")
-        elif self._feedback is not None:
-            payload = self._feedback.encode(block, gradient[place], absent_spans(layout, block, absent))
+        if control.dense and codec is Codec.FP32:
+            payload, crc = control.dense[block]
         else:
-            payload = encode(codec, gradient[place])
+            payload = self._encode(block, place, codec, absent)
+            crc = crc32c(payload)
         if absent and ignores_zeros(layout.spec):
             absent = 0  # The zeros suffice.
-        known = self._encoded[block] = Contribution(self.kind, codec, crc32c(payload), payload, absent, want_weights)
+        known = self._encoded[block] = Contribution(self.kind, codec, crc, payload, absent, want_weights)
         return known
+
+    def _encode(self, block: int, place: slice, codec: PushCodec, absent: int) -> memoryview:
+        gradient = self.gradient
+        assert gradient is not None
+        if isinstance(gradient, Encoded):
+            return gradient.shorts[place].data.cast("B")
+        if self._feedback is not None:
+            return self._feedback.encode(block, gradient[place], absent_spans(self.layout, block, absent))
+        return encode(codec, gradient[place])
 
     def of_rows(self, shard: int) -> list[Contribution]:
         """Return the pieces of the rows for the shard at this position. There are none until the step is submitted."""

@@ -84,6 +84,8 @@ class StepControl:
         """
         self.rows: Sequence[Payloads] | None = None
         """The payloads of this rank's table rows, by shard. It is None until the step is submitted."""
+        self.dense: Payloads = ()
+        """The float32 payloads of all trained blocks, if their CRCs are known already."""
         self.blocks = layout.blocks
         """The number of blocks that the step updates. Each shard's table rows count as one more block."""
         self.changed: Callable[[], None] = lambda: None

@@ -48,11 +48,10 @@ class Listener(Protocol):
     """The pusher, as a conversation sees it."""
 
     push: Push | None
+    acknowledged: Callable[[], None]
+    """Called at least once when all blocks of `push` are acknowledged."""
 
     def wake(self) -> None: ...
-
-    def acknowledged(self) -> None:
-        """Called at least once when all blocks of `push` are acknowledged."""
 
     def warn(self, warnings: Sequence[str]) -> None: ...
 

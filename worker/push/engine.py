@@ -428,9 +428,9 @@ class Engine:
         """Continue after a group has acknowledged all its blocks."""
         if (flight := self.flight) is None:
             return
-        is_complete, lacks_weights = True, False
+        is_complete, lacks_weights = not flight.is_dropped, False
         for shard in flight.shards.values():
-            is_complete = is_complete and not shard.unacknowledged and not shard.is_dropped
+            is_complete = is_complete and not shard.unacknowledged
             lacks_weights = lacks_weights or bool(shard.missing)
         if lacks_weights:
             self._loop.call_soon_threadsafe(self.missing_weights.advance, flight)
@@ -475,7 +475,7 @@ class Engine:
         control, version = flight.control, flight.version
         self.step = self.reader.seen = version
         self.norm = control.norm
-        self.identical = control.identical and flight.contributions.gradient is not None and not flight.unacknowledged
+        self.identical = control.identical and flight.contributions.gradient is not None and not flight.is_dropped
         if flight.local is not None:
             flight.local.finish()
         if (tensors := flight.tensors) is not None:

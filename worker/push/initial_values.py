@@ -397,7 +397,7 @@ class Sender:
             initialization_epoch=self._epoch,
         )
 
-    def acknowledged(self, group: int) -> None:
+    def acknowledged(self) -> None:
         """`_feed` follows the acknowledgements block by block."""
 
     async def resolve(self, hello: Hello, refusal: Refusal) -> bool:

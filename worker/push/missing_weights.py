@@ -66,7 +66,7 @@ class MissingWeights:
 
     def advance(self, flight: StepInFlight) -> None:
         """Start the pulls that the acknowledgements so far allow."""
-        if flight.is_over or any(shard.is_dropped for shard in flight.shards.values()):
+        if flight.is_over or flight.is_dropped:
             return
         for group, shard in flight.shards.items():
             if shard.is_nearby and shard.missing and not shard.unacknowledged and group not in flight.tasks:

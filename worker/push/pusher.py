@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Protocol
@@ -37,8 +37,9 @@ class Owner(Protocol):
     def hello(self, group: int) -> Hello:
         """Return the first frame for a new stream."""
 
-    def acknowledged(self, group: int) -> None:
-        """Handle the acknowledgement of the group's last block. Any thread may call this, also more than once."""
+    @property
+    def acknowledged(self) -> Callable[[], None]:
+        """Handles the acknowledgement of a group's last block. Any thread may call it, also more than once."""
 
     async def resolve(self, hello: Hello, refusal: Refusal) -> bool:
         """Refresh the view, lease or placement after a server rejected `hello` as out of date.
@@ -85,6 +86,7 @@ class GroupPusher:
         self._routes = routes
         self._owner = owner
         self._method = method
+        self.acknowledged = owner.acknowledged
         self._backoff = Backoff(BACKOFF, budget=routes.retries)
         self._task: asyncio.Task[None] | None = None
         self._loop = asyncio.get_running_loop()
@@ -206,9 +208,6 @@ class GroupPusher:
             self._backoff.reset()
 
     # --- the `Listener` protocol of conversation.py
-
-    def acknowledged(self) -> None:
-        self._owner.acknowledged(self.group)
 
     def warn(self, warnings: Sequence[str]) -> None:
         self._loop.call_soon_threadsafe(self._routes.warnings.report, warnings)

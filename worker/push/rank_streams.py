@@ -38,7 +38,7 @@ class RankStreams:
         *,
         wants_sums: bool,
     ) -> None:
-        self._reader, self._acknowledged, self._failed, self._wants_sums = reader, acknowledged, failed, wants_sums
+        self._reader, self.acknowledged, self._failed, self._wants_sums = reader, acknowledged, failed, wants_sums
         self.pushers: dict[int, GroupPusher] = {}
         self.weights_codec = reader.weights_codec
         """The encoding of the weights in replies."""
@@ -119,9 +119,6 @@ class RankStreams:
             resumed_step=self.resumed_step,
             resends=True,
         )
-
-    def acknowledged(self, group: int) -> None:
-        self._acknowledged()
 
     def failed(self, group: int, error: ParameterServerError) -> None:
         self._failed(error)

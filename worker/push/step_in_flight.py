@@ -56,7 +56,7 @@ class StepInFlight:
         self.contributions, self.tensors, self.shards, self.local = contributions, tensors, shards, local
         self.step, self.control = contributions.step, contributions.control
         self.version = self.step + 1
-        self.is_over = self.is_paused = False
+        self.is_over = self.is_paused = self.is_dropped = False
         self.error: ParameterServerError | None = None
         self.lock = threading.Lock()
         self.waits: list[Wait] = []
@@ -70,7 +70,7 @@ class StepInFlight:
     @property
     def pending(self) -> list[int]:
         """The groups from which the step still needs acknowledgements."""
-        return [group for group, shard in self.shards.items() if shard.unacknowledged and not shard.is_dropped]
+        return [] if self.is_dropped else [group for group, shard in self.shards.items() if shard.unacknowledged]
 
     @property
     def carries_position(self) -> bool:
@@ -98,6 +98,7 @@ class StepInFlight:
 
     def drop(self) -> None:
         """Stop sending and receiving. A reply that has begun to arrive continues until its stream is replaced."""
+        self.is_dropped = True
         for shard in self.shards.values():
             shard.is_dropped = True
 

@@ -21,9 +21,7 @@ import select
 import socket
 import threading
 import time
-from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence, Sized
-from itertools import accumulate
 from typing import Any, cast
 
 from paramserver.common.errors import Refusal
@@ -43,19 +41,18 @@ _PREFIX, _HEADER, _PAYLOADS = range(3)
 class _Transfer:
     """Buffers that the socket empties or fills in any number of calls. `content` describes them."""
 
-    __slots__ = ("_ends", "buffers", "content", "counts", "size")
+    __slots__ = ("buffers", "content", "counts", "size")
 
     def __init__(self, buffers: Sequence[memoryview], content: Any) -> None:
-        self.buffers, self.content = buffers, content
-        self._ends = [0, *accumulate(map(len, buffers))]
-        self.size = self._ends[-1]
+        self.buffers, self.content, self.size = buffers, content, sum(map(len, buffers))
         self.counts: list[int] = []
         """The number of bytes that each call has transferred."""
 
     def rest(self, done: int) -> list[memoryview]:
         """Return the buffers without their first `done` bytes."""
-        index = bisect_right(self._ends, done) - 1
-        return [self.buffers[index][done - self._ends[index] :], *self.buffers[index + 1 :]]
+        rest = list(self.buffers)
+        lanes.advance(rest, done)
+        return rest
 
 
 class _CountingSocket:
