@@ -121,7 +121,7 @@ def test_a_step_survives_an_interrupt_at_each_point(cluster, monkeypatch, kind, 
             if interrupt.where is None:
                 break
             interrupted.add(interrupt.where)
-        assert interrupted >= {"sendmsg", "_borrow", "recv_into", "handle", "_record", "settle", "_give_back"}
+        assert interrupted >= {"sendmsg", "_borrow", "scatter", "handle", "_record", "settle", "_give_back"}
         assert set(model.pull()["w"]) == {model.step * (2 if has_rows else 1)}
         if has_rows:
             assert (model.position, set(model.tables["t"].lookup([0, 1, 2])[:, 0])) == (model.step, {2 * model.step})

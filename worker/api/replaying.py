@@ -173,7 +173,7 @@ def _sent(layout: Layout, codec: Codec, contributed: Mapping[str, Any], number: 
         return None
     source, blocks = Contributions(layout, number, taken.kind, taken.gradient, StepControl(layout), codec), []
     for block in range(layout.trained_blocks):
-        sent = source.of_block(block, layout.block_slice(block), want_weights=False)
+        sent = source.of_block(block, want_weights=False)
         blocks.append(received(sent.codec, sent.payload, layout.block_elements(block)))
     return _Sent(blocks, prepared)
 

@@ -6,6 +6,8 @@ storing a block again is harmless.
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 
 from paramserver.model.layout import Layout
@@ -38,19 +40,15 @@ class Arrivals:
         self._in_place: dict[int, memoryview] = {}
         """The payloads that are received directly into the destination."""
 
-    def destination(self, block: int, place: slice, codec: Codec, size: int) -> memoryview | None:
-        """Return the destination's bytes for a block, if they take a payload of this codec and size unchanged."""
-        weights = self._weights
-        if isinstance(weights, np.ndarray) and codec is Codec.FP32:
-            own = weights[place].data.cast("B")
-        elif isinstance(weights, Encoded) and codec is weights.codec:
-            own = weights.shorts[place].data.cast("B")
-        else:
-            return None
-        if len(own) != size:
-            return None
-        self._in_place[block] = own
-        return own
+    def place(self, block: int, arrived: BlockReply, size: int) -> None:
+        """Make the destination's own bytes the payload of a block, if they take it without a conversion."""
+        weights: Any = self._weights
+        if isinstance(weights, Encoded) and arrived.codec is weights.codec:
+            weights = weights.shorts
+        elif not isinstance(weights, np.ndarray) or arrived.codec is not Codec.FP32:
+            return
+        if len(own := weights[self._layout.block_slice(block)].data.cast("B")) == size:
+            arrived.payload = self._in_place[block] = own
 
     def store(self, block: int, arrived: BlockReply, reply: Reply) -> bool:
         """Store an acknowledged block, and return False if its weights must be pulled. Raises ChecksumMismatch."""

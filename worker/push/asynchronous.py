@@ -236,7 +236,7 @@ def _async_shards(flight: StepInFlight) -> Iterable[AsyncShardPush]:
 
 def _fits_one_entry(blocks: ShardBlocks, control: StepControl) -> bool:
     """Return whether the step is complete, and every leader can log this shard's blocks in one entry."""
-    if control.rows is None or len(blocks.places) >= BUNDLE_BLOCKS_MAX:
+    if control.rows is None or len(blocks.dense) >= BUNDLE_BLOCKS_MAX:
         return False
     pieces = control.rows[blocks.position] if control.rows else ()
     return len(pieces) <= 1 and blocks.dense_bytes + (len(pieces[0][0]) if pieces else 0) <= BUNDLE_BYTES_MAX

@@ -44,14 +44,20 @@ class Contributions:
         self._encoded: dict[int, Contribution] = {}
         """The blocks that were sent but are not yet acknowledged."""
 
-    def of_block(self, block: int, place: slice, want_weights: bool) -> Contribution:
-        """Return the contribution to a dense block, whose slice of the flat gradient is `place`."""
-        if (known := self._encoded.get(block)) is not None:
-            return known
+    def of_block(self, block: int, want_weights: bool) -> Contribution:
+        """Return the contribution to a dense block."""
+        if self.control.dense and not self.control.selection.codecs:
+            payload, crc = self.control.dense[block]
+            return Contribution(PushKind.GRADIENT, Codec.FP32, crc, payload, 0, want_weights)
+        if (known := self._encoded.get(block)) is None:
+            known = self._encoded[block] = self._encode(block, want_weights)
+        return known
+
+    def _encode(self, block: int, want_weights: bool) -> Contribution:
         control, layout, gradient = self.control, self.layout, self.gradient
-        absent = control.absent_in(block) if control.absent else 0
+        place, absent = layout.block_slice(block), control.absent_in(block)
         has_no_tensor = absent and absent.bit_count() == len(layout.tensors_in(block))
-        if block >= layout.trained_blocks:
+        if layout.holds_buffers(block):
             if control.buffers is None or has_no_tensor:
                 return Contribution(PushKind.EMPTY, want_weights=want_weights)
             start = layout.trained_elements
@@ -60,24 +66,15 @@ class Contributions:
         if gradient is None or has_no_tensor or block in self._empty:
             return Contribution(self.kind if gradient is None else PushKind.EMPTY, want_weights=want_weights)
         codec = control.selection.codecs.get(block, self._codec)
-        if control.dense and codec is Codec.FP32:
-            payload, crc = control.dense[block]
+        if isinstance(gradient, Encoded):
+            payload = gradient.shorts[place].data.cast("B")
+        elif self._feedback is not None:
+            payload = self._feedback.encode(block, gradient[place], absent_spans(layout, block, absent))
         else:
-            payload = self._encode(block, place, codec, absent)
-            crc = crc32c(payload)
+            payload = encode(codec, gradient[place])
         if absent and ignores_zeros(layout.spec):
             absent = 0  # The zeros suffice.
-        known = self._encoded[block] = Contribution(self.kind, codec, crc, payload, absent, want_weights)
-        return known
-
-    def _encode(self, block: int, place: slice, codec: PushCodec, absent: int) -> memoryview:
-        gradient = self.gradient
-        assert gradient is not None
-        if isinstance(gradient, Encoded):
-            return gradient.shorts[place].data.cast("B")
-        if self._feedback is not None:
-            return self._feedback.encode(block, gradient[place], absent_spans(self.layout, block, absent))
-        return encode(codec, gradient[place])
+        return Contribution(self.kind, codec, crc32c(payload), payload, absent, want_weights)
 
     def of_rows(self, shard: int) -> list[Contribution]:
         """Return the pieces of the rows for the shard at this position. There are none until the step is submitted."""

@@ -55,6 +55,34 @@ class Selection:
 
 
 class StepControl:
+    """One step's plan, and whatever else accompanies its gradient. Most steps leave most attributes unchanged."""
+
+    position: bytes | None = None
+    """The encoded position that must be durable before any block is applied."""
+    record: Future[None] | None = None
+    """The call that stores the step's tracked state. It must finish before any block is sent."""
+    delivery: Delivery | None = None
+    """Copies the updated weights into the caller's `out`."""
+    absent: Collection[int] = ()
+    """The positions of the tensors for which this rank has no value."""
+    buffers: Flat | None = None
+    """The flat values of the model's buffers (its untrained tensors), except for those in `absent`."""
+    rows: Sequence[Payloads] | None = None
+    """The payloads of this rank's table rows, by shard. It is None until the step is submitted."""
+    dense: Payloads = ()
+    """The float32 payloads of all blocks, if the gradient is complete and its CRCs are known already."""
+    changed: Callable[[], None] = staticmethod(lambda: None)
+    """Called when `release` has a new value."""
+    release: tuple[int, float] | None = None
+    """The view and the norm to release the step with. It is None if no release is needed or possible yet."""
+    norm = NO_NORM
+    """The step's gradient norm once a block has been applied, or SKIPPED if the step was skipped."""
+    identical = True
+    """Whether all ranks sent the same gradient, as far as the applied blocks show."""
+    _submitted = _applied = False
+    _view = 0
+    _announced: tuple[int, float] | None = None
+
     def __init__(
         self, layout: Layout, plan: StepPlan | None = None, *, hold: bool = False, encoded: bytes | None = None
     ) -> None:
@@ -68,40 +96,13 @@ class StepControl:
         self.plan = encoded
         self._clips = plan is not None and plan.max_grad_norm is not None
         self._hold = hold
-        self.selection = Selection()
-        self.position: bytes | None = None
-        """The encoded position that must be durable before any block is sent."""
-        self.record: Future[None] | None = None
-        """The call that stores the step's tracked state. It must finish before any block is sent."""
-        self.delivery: Delivery | None = None
-        """Copies the updated weights into the caller's `out`."""
-        self._submitted = self._applied = False
-        self.absent: Collection[int] = ()
-        """The positions of the tensors for which this rank has no value."""
-        self.buffers: Flat | None = None
-        """The flat values of the model's buffers (its untrained tensors). A buffer's values are invalid if `submit`
-        listed it in `absent`.
-        """
-        self.rows: Sequence[Payloads] | None = None
-        """The payloads of this rank's table rows, by shard. It is None until the step is submitted."""
-        self.dense: Payloads = ()
-        """The float32 payloads of all trained blocks, if their CRCs are known already."""
+        self.selection = Selection({}, {}, {})
         self.blocks = layout.blocks
         """The number of blocks that the step updates. Each shard's table rows count as one more block."""
-        self.changed: Callable[[], None] = lambda: None
-        """Called when `release` has a new value."""
-        self.release: tuple[int, float] | None = None
-        """The view and the norm to release the step with. It is None if no release is needed or possible yet."""
-        self.norm = NO_NORM
-        """The step's gradient norm once a block has been applied, or SKIPPED if the step was skipped."""
-        self.identical = True
-        """Whether all ranks sent the same gradient, as far as the applied blocks show."""
         self._sums: dict[int, float] = {}
         """The norm of each block's sum in `_view`."""
         self._squares: dict[int, Sequence[float]] = {}
         """For each block, numbers that add up exactly to the squared norm of its sum."""
-        self._view = 0
-        self._announced: tuple[int, float] | None = None
         self._lock = threading.RLock()
 
     @property
@@ -143,9 +144,10 @@ class StepControl:
         for block in reply.blocks:
             if block.norm != NO_NORM:
                 self.norm = block.norm
-        only_buffers = len(reply.blocks) == 1 and self._layout.trained_blocks <= reply.block < self._layout.blocks
-        if not reply.identical and not only_buffers:
-            self.identical = False
+        if not reply.identical:
+            is_buffer = len(reply.blocks) == 1 and self._layout.trained_blocks <= reply.block < self._layout.blocks
+            if not is_buffer:
+                self.identical = False
         self._applied = True
 
     def decide(self) -> None:

@@ -15,13 +15,14 @@ import numpy as np
 
 from paramserver.wire import previous_release
 from paramserver.wire.frames import BlockStatus
-from paramserver.wire.runs import REWIND, Reply, Run
+from paramserver.wire.runs import REWIND, Reply, Run, payload_of
 
 
 class Push(Protocol):
     """The blocks that one group receives for one step (`ShardPush`), or as initial values (`InitialPush`)."""
 
     step: int
+    last_block: int
     is_one_entry: bool
     """Whether all blocks form one run, which the leader logs in one entry (Y7 one-entry-per-push)."""
     is_dropped: bool
@@ -35,8 +36,8 @@ class Push(Protocol):
     def run_from(self, cursor: int, bytes_max: int) -> tuple[Run, Sequence[int], int] | None:
         """Return the next run, its block numbers and the cursor after it, or None if no block is ready."""
 
-    def destinations(self, reply: Reply, sizes: Sequence[int]) -> Sequence[memoryview | None]:
-        """Return the final place of each payload of a reply, or None for a payload that needs a buffer of its own."""
+    def place_payloads(self, reply: Reply, sizes: Sequence[int]) -> None:
+        """Set the payloads of a reply that can be received into their final place."""
 
     def handle(self, reply: Reply) -> None: ...
 
@@ -66,6 +67,8 @@ class Sent:
     push: Push | None = None
     cursor: int = 0
     release: Run | None = None
+    is_last: bool = False
+    """Whether nothing follows until the stream is woken."""
 
 
 _NOTHING = Sent(())
@@ -94,7 +97,8 @@ class Conversation:
             return None
         run, numbers, cursor = found
         runs = (run,) if self._greeting.runs else self._for_previous_release(push, run, numbers)
-        return Sent(runs, resend, push, cursor, released) if runs else None
+        is_last = numbers[-1] == push.last_block and not run.more
+        return Sent(runs, resend, push, cursor, released, is_last) if runs else None
 
     def _for_previous_release(self, push: Push, run: Run, numbers: Sequence[int]) -> Sequence[Run]:
         """Translate a run for a leader of 0.12.0. Return nothing if the run must wait for its position."""
@@ -104,13 +108,14 @@ class Conversation:
         return previous_release.single_blocks(run, numbers, bundle=push.is_one_entry and self._bundles)
 
     def make_room(self, reply: Reply, sizes: Sequence[int]) -> list[memoryview]:
-        push, buffers = self._push_of(reply), []
-        places = [None] * len(sizes) if push is None else push.destinations(reply, sizes)
-        for block, size, place in zip(reply.blocks, sizes, places, strict=True):
-            if size:
-                block.payload = np.empty(size, np.uint8).data if place is None else place
-                buffers.append(block.payload)
-        return buffers
+        if not any(sizes):
+            return []
+        if (push := self._push_of(reply)) is not None:
+            push.place_payloads(reply, sizes)
+        for block, size in zip(reply.blocks, sizes, strict=True):
+            if len(block.payload) != size:
+                block.payload = np.empty(size, np.uint8).data
+        return list(filter(len, map(payload_of, reply.blocks)))
 
     def received(self, reply: Reply) -> None:
         listener = self._listener

@@ -41,7 +41,7 @@ class Deadlines:
         wait = Wait(ended, budget)
         if budget is not None:
             now_s = self._loop.time()
-            wait.check_s = now_s + budget.pause_s
+            wait.check_s = now_s + budget.first_pause_s
             wait.slow_s = now_s + self._awaited.first_s if names_ranks else math.inf
             self._flight, budget.peers = flight, self._awaited
         with flight.lock:

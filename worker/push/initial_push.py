@@ -21,7 +21,7 @@ class InitialPush:
     is_one_entry = is_dropped = False
 
     def __init__(self, blocks: range) -> None:
-        self._blocks = blocks
+        self._blocks, self.last_block = blocks, blocks[-1]
         self.unacknowledged = set(blocks)
         self._runs: dict[int, Run] = {}
         self._loop = asyncio.get_running_loop()
@@ -46,8 +46,8 @@ class InitialPush:
             self.unacknowledged.discard(reply.block)
             self._loop.call_soon_threadsafe(self.stored.put_nowait, reply.block)
 
-    def destinations(self, reply: Reply, sizes: Sequence[int]) -> Sequence[memoryview | None]:
-        return [None] * len(sizes)
+    def place_payloads(self, reply: Reply, sizes: Sequence[int]) -> None:
+        """The replies have no payloads."""
 
     def store_position(self) -> None:
         """Initial values have no position."""

@@ -29,8 +29,8 @@ class ShardBlocks:
 
     def __init__(self, layout: Layout, dense: range, position: int = 0) -> None:
         self.position = position
-        self.places = [layout.block_slice(block) for block in dense]
-        """Each dense block's slice of the flat array."""
+        self.dense = [(block, layout.block_bytes(block)) for block in dense]
+        """Each dense block, with its size as float32."""
         self.dense_bytes = 4 * layout.elements_in(dense)
         self.numbers = [*dense, layout.blocks + position] if layout.spec.tables else [*dense]
         """The dense blocks, followed by the block that stands for the shard's table rows."""
@@ -49,19 +49,19 @@ class ShardPush:
     """Whether no weights are requested, because the engine pulls them from a follower on this machine."""
     base_version: int | None = None
     """In asynchronous training, the version of block 0 when the rank last read it."""
+    _furthest = 0
     position = b""
     """The record of the step's position, if it is not stored yet and is sent with the run."""
     store_position: Callable[[], None]
 
     def __init__(self, blocks: ShardBlocks, contributions: Contributions, arrivals: Arrivals) -> None:
         self.blocks, self._contributions, self._arrivals = blocks, contributions, arrivals
-        self.step = contributions.step
+        self.step, self.last_block = contributions.step, blocks.numbers[-1]
         self.unacknowledged = set(blocks.numbers)
         self.missing: set[int] = set()
         """The blocks that were acknowledged without weights, and must be pulled."""
         self.duplicates: set[int] = set()
         """The blocks that the servers had already updated when this push arrived."""
-        self._furthest = 0
 
     @property
     def progress(self) -> int:
@@ -74,19 +74,19 @@ class ShardPush:
         due = self._contributions.control.release
         if due is None or self.is_paused or (sent is not None and due == (sent.view, sent.norm)):
             return None
-        return release(self.blocks.numbers[-1], self.step, *due)
+        return release(self.last_block, self.step, *due)
 
     def run_from(self, cursor: int, bytes_max: int) -> tuple[Run, Sequence[int], int] | None:
         """The cursor counts the dense blocks, and then the pieces of the rows."""
-        numbers, dense, source = self.blocks.numbers, len(self.blocks.places), self._contributions
+        if self.is_paused:
+            return None
+        numbers, dense, source = self.blocks.numbers, len(self.blocks.dense), self._contributions
         while cursor < dense and numbers[cursor] not in self.unacknowledged:
             cursor += 1
-        if self.is_paused or (cursor >= dense and (len(numbers) == dense or numbers[-1] not in self.unacknowledged)):
-            return None
         first = min(cursor, dense)
         blocks, room = self._dense_from(first, RUN_BYTES_MAX if self.is_one_entry else bytes_max)
         cursor, more = cursor + len(blocks), False
-        if dense <= cursor and len(numbers) > dense and numbers[-1] in self.unacknowledged:
+        if len(numbers) > dense and cursor >= dense and self.last_block in self.unacknowledged:
             pieces = source.of_rows(self.blocks.position)[cursor - dense :]
             # Only rows in a single piece can share a run with dense blocks.
             fits = len(pieces) == 1 and len(pieces[0].payload) <= room and len(blocks) < RUN_BLOCKS_MAX
@@ -114,25 +114,21 @@ class ShardPush:
         source, kept = self._contributions, self._arrivals.selection.kept
         wants_weights = self._arrivals.wants_weights and not self.is_nearby
         blocks: list[Contribution] = []
-        end = first + RUN_BLOCKS_MAX
-        for block, place in zip(self.blocks.numbers[first:end], self.blocks.places[first:end], strict=False):
-            room -= 4 * (place.stop - place.start)
+        for block, size in self.blocks.dense[first : first + RUN_BLOCKS_MAX]:
+            room -= size
             is_ready = source.ready is None or block in source.ready
             if not is_ready or block not in self.unacknowledged or (blocks and room < 0):
                 break
-            blocks.append(source.of_block(block, place, wants_weights and block not in kept))
+            blocks.append(source.of_block(block, wants_weights and block not in kept))
         return blocks, room
 
     # --- replies
 
-    def destinations(self, reply: Reply, sizes: Sequence[int]) -> Sequence[memoryview | None]:
-        found: list[memoryview | None] = [None] * len(sizes)
-        if reply.status in ACKNOWLEDGING and any(sizes):
-            first, numbers, places = self._first_index(reply), self.blocks.numbers, self.blocks.places
-            for at, place in enumerate(places[first : first + len(sizes)]):
-                if (block := numbers[first + at]) in self.unacknowledged:
-                    found[at] = self._arrivals.destination(block, place, reply.blocks[at].codec, sizes[at])
-        return found
+    def place_payloads(self, reply: Reply, sizes: Sequence[int]) -> None:
+        if reply.status in ACKNOWLEDGING:
+            for block, arrived, size in zip(self._numbers_of(reply), reply.blocks, sizes, strict=True):
+                if size and block in self.unacknowledged:
+                    self._arrivals.place(block, arrived, size)
 
     def handle(self, reply: Reply) -> None:
         """Handle a reply to this step.
@@ -142,8 +138,7 @@ class ShardPush:
             StepPassed: The servers have already applied a later step.
             ProtocolError: A correct server would not send this reply.
         """
-        source, arrivals, first = self._contributions, self._arrivals, self._first_index(reply)
-        numbers = self.blocks.numbers[first : first + len(reply.blocks)]
+        source, arrivals, numbers = self._contributions, self._arrivals, self._numbers_of(reply)
         if reply.status is BlockStatus.SUMMED:
             for block, summed in zip(numbers, reply.blocks, strict=True):
                 if arrivals.local is not None and block < source.layout.blocks:
@@ -164,11 +159,12 @@ class ShardPush:
         self.unacknowledged.difference_update(numbers)
         source.control.decide()
 
-    def _first_index(self, reply: Reply) -> int:
-        first = self.blocks.indexes.get(reply.block)
-        if first is None or first + len(reply.blocks) > len(self.blocks.numbers):
+    def _numbers_of(self, reply: Reply) -> Sequence[int]:
+        first, count = self.blocks.indexes.get(reply.block, -1), len(reply.blocks)
+        numbers = self.blocks.numbers[first : first + count]
+        if first < 0 or len(numbers) < count:
             raise ProtocolError(f"a server responded for block {reply.block}, which is not in its group")
-        return first
+        return numbers
 
     def _check_version(self, reply: Reply, numbers: Sequence[int]) -> None:
         if reply.status not in ACKNOWLEDGING:

@@ -46,6 +46,9 @@ class StepInFlight:
         pulled: The blocks that these tasks have pulled.
     """
 
+    is_over = is_paused = is_dropped = False
+    error: ParameterServerError | None = None
+
     def __init__(
         self,
         contributions: Contributions,
@@ -56,8 +59,6 @@ class StepInFlight:
         self.contributions, self.tensors, self.shards, self.local = contributions, tensors, shards, local
         self.step, self.control = contributions.step, contributions.control
         self.version = self.step + 1
-        self.is_over = self.is_paused = self.is_dropped = False
-        self.error: ParameterServerError | None = None
         self.lock = threading.Lock()
         self.waits: list[Wait] = []
         self.tasks: dict[Hashable, asyncio.Task[None]] = {}

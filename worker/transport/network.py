@@ -53,6 +53,10 @@ class Frames(Protocol):
     @property
     def runs(self) -> Sequence[Run]: ...
 
+    @property
+    def is_last(self) -> bool:
+        """Whether nothing follows these runs until the stream is woken."""
+
 
 class Conversation(Protocol):
     """The content of a push stream. Any thread may call the methods, one at a time, and may repeat a call."""

@@ -22,6 +22,8 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterable, Sequence, Sized
+from functools import partial
+from operator import itemgetter
 from typing import Any, cast
 
 from paramserver.common.errors import Refusal
@@ -31,10 +33,11 @@ from paramserver.wire.runs import RUN_BYTES_MAX, Reply, parse_reply, payload_of,
 from paramserver.worker.transport.network import Conversation
 from paramserver.worker.transport.readiness import READABLE, WRITABLE, new_readiness
 
-WAKE_BYTES_MIN, WAKE_BYTES_MAX = 32 << 10, 512 << 10
+WAKE_BYTES_MIN, WAKE_BYTES_MAX = 32 << 10, 1 << 20
 """Within a large reply, a thread wakes only when this much more has arrived, and not for each packet."""
 _SEND = int(socket.MSG_DONTWAIT)
 _RECEIVE = int(socket.MSG_DONTWAIT | socket.MSG_WAITALL)  # The second flag lets TLS decrypt many records at once.
+_COUNT, _NO_ANCILLARY, _AT_ONCE = itemgetter(0), (0,), (_SEND,)
 _PREFIX, _HEADER, _PAYLOADS = range(3)
 
 
@@ -48,10 +51,10 @@ class _Transfer:
         self.counts: list[int] = []
         """The number of bytes that each call has transferred."""
 
-    def rest(self, done: int) -> list[memoryview]:
-        """Return the buffers without their first `done` bytes."""
+    def rest(self) -> list[memoryview]:
+        """Return what is left to transfer."""
         rest = list(self.buffers)
-        lanes.advance(rest, done)
+        lanes.advance(rest, sum(self.counts))
         return rest
 
 
@@ -75,6 +78,11 @@ class _CountingSocket:
         self.incoming.counts.extend(map(self._connection.recv_into, [buffer], [nbytes], [flags]))
         return self.incoming.counts[-1]
 
+    def scatter(self, buffers: Sequence[memoryview]) -> int:
+        """Receive into several buffers with one system call."""
+        self.incoming.counts.extend(map(_COUNT, map(self._connection.recvmsg_into, [buffers], _NO_ANCILLARY, _AT_ONCE)))
+        return self.incoming.counts[-1]
+
 
 class PushLane:
     """The client's end of a push stream's lane. Any thread may call the methods.
@@ -88,6 +96,8 @@ class PushLane:
         self._counted = _CountingSocket(lane.bare, _Transfer((), None), _Transfer([self._prefix], (_PREFIX, None)))
         self._socket = flow.controlled(cast(socket.socket, self._counted), flow.LANE_BYTES)
         self._is_plain = type(lane.bare) is socket.socket
+        is_bare = self._is_plain and not isinstance(self._socket, flow.ControlledSocket)
+        self._fill = self._counted.scatter if is_bare else partial(_fill_first, self._socket)
         self._descriptor = lane.bare.fileno()
         self._readiness = new_readiness(self._descriptor)
         self._lock = threading.Lock()
@@ -136,24 +146,23 @@ class PushLane:
     # --- Transfers, which need `_lock`
 
     def _send(self) -> bool:
-        """Send up to one run, and return whether nothing is left to send."""
-        counted, has_sent = self._counted, False
-        while True:
-            outgoing = counted.outgoing
-            try:
-                while (done := sum(outgoing.counts)) < outgoing.size:
-                    self._socket.sendmsg(outgoing.rest(done) if done else outgoing.buffers, (), _SEND)
-                    has_sent = True
-            except BlockingIOError:
-                return False
+        """Send what the socket accepts of one run, and return whether nothing is left to send."""
+        outgoing = self._counted.outgoing
+        if sum(outgoing.counts) == outgoing.size:
             if (frames := self._conversation.frames_after(outgoing.content, RUN_BYTES_MAX)) is None:
                 return True
             buffers = []
             for run in frames.runs:
                 buffers += lanes.framed(run_header(run), *map(payload_of, run.blocks))
-            counted.outgoing = _Transfer(buffers, frames)
-            if has_sent:  # Replies must be received in the meantime.
-                return False
+            outgoing = self._counted.outgoing = _Transfer(buffers, frames)
+            is_last = frames.is_last
+        else:
+            is_last = False  # More may have become ready since this run began.
+        try:
+            self._socket.sendmsg(outgoing.rest() if outgoing.counts else outgoing.buffers, (), _SEND)
+        except BlockingIOError:
+            return False
+        return is_last and sum(outgoing.counts) == outgoing.size
 
     def _receive(self) -> None:
         """Receive and handle up to one reply."""
@@ -161,8 +170,8 @@ class PushLane:
         while True:
             incoming = counted.incoming
             try:
-                while (done := sum(incoming.counts)) < incoming.size:
-                    if not self._socket.recv_into(incoming.rest(done)[0] if done else incoming.buffers[0], 0, _RECEIVE):
+                while sum(incoming.counts) < incoming.size:
+                    if not self._fill(incoming.rest() if incoming.counts else incoming.buffers):
                         raise lanes.LaneBroken("the server closed the connection")
             except BlockingIOError:
                 missing = incoming.size - sum(incoming.counts)
@@ -294,6 +303,11 @@ def receive_here(awaited: Iterable[tuple[PushLane, Sized]], timeout_s: float) ->
             lane._give_back(borrower)
         if not _recurs(error):
             raise
+
+
+def _fill_first(connection: socket.socket, buffers: Sequence[memoryview]) -> int:
+    """TLS and flow control receive into one buffer at a time."""
+    return connection.recv_into(buffers[0], 0, _RECEIVE)
 
 
 def _recurs(error: BaseException) -> bool:

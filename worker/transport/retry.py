@@ -159,6 +159,11 @@ class Budget:
             return self.part(self._interval_s)
         return self.remaining_s if self.recovery is None else self.part(LOOK_S)
 
+    @property
+    def first_pause_s(self) -> float:
+        """Like `pause_s`, but cheaper for a call that has just begun."""
+        return min(LOOK_S, self.timeout_s / 10) if self.renews else self.pause_s
+
     def continues(self, done: int, why: Callable[[], str]) -> bool:
         """Check for progress, and return whether to keep waiting. `done` counts the call's own finished work."""
         if not self.renews:
