@@ -18,8 +18,8 @@ The packages are, in reading order:
 `group.py` coordinates processes that act as one worker, and `plain_data.py` serializes values without pickle.
 `probe.py` records a script's steps for `paramserver rehearse` and `chaos run`. `own_rank.py` has `paramserver.rank()`.
 
-`GroupStep._frame` in `push/group_step.py` encodes a gradient to bytes. `LaneThreads.send` in
-`paramserver/net/lane_threads.py` writes those bytes to the socket. `push/__init__.py` lists the calls in between.
+`push/contributions.py` encodes a gradient to bytes, and `transport/push_lane.py` writes those bytes to the socket.
+`push/__init__.py` lists the calls in between.
 """
 
 import os

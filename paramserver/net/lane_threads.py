@@ -1,6 +1,6 @@
 """Runs the blocking calls of a data connection (lane) on two threads, so that an event loop can use the lane.
 
-Workers use `LaneThreads` for all their lanes. A server uses it for its first lanes and polls the others
+Workers use `LaneThreads` for the lanes of pulls. A server uses it for its first lanes and polls the others
 (`paramserver.server.lanes.pool`). The threads pass frames by reference and never copy a payload.
 """
 
@@ -82,11 +82,8 @@ class LaneThreads:
 
     def send(self, header: bytes, *payloads: memoryview | bytes) -> None:
         """Queue a frame. The payloads must not change until `sent` is called for the frame."""
-        self.send_framed(framed(header, *payloads), sum(map(len, payloads)))
-
-    def send_framed(self, parts: list[memoryview], payload_bytes: int) -> None:
-        """Queue the buffers of one or more frames, for which `sent` is called once."""
-        if payload_bytes <= DIRECT_BYTES_MAX and self._queued == self._done and not self._closed:
+        parts = framed(header, *payloads)
+        if sum(map(len, payloads)) <= DIRECT_BYTES_MAX and self._queued == self._done and not self._closed:
             with contextlib.suppress(OSError):  # The sending thread waits for room, or gets the same error.
                 advance(parts, self._lane.connection.sendmsg(parts, (), socket.MSG_DONTWAIT))
         if parts:

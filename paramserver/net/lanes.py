@@ -17,7 +17,6 @@ block and release the GIL, so they run on threads (`lane_threads.py`).
 from __future__ import annotations
 
 import contextlib
-import select
 import socket
 import struct
 from dataclasses import dataclass
@@ -43,8 +42,6 @@ STALLED, CUT_SHORT = "the connection stalled within a frame", "the connection en
 _EMPTY = memoryview(b"")
 END = b"", b""
 """The empty frame that marks the end of a pull."""
-READ_AHEAD_BYTES = 64 << 10
-"""Frames up to this total size can be received with one system call."""
 ANSWER_S = 4.0
 """How long a client waits for the server's handshake response after the TCP connection is open. This allows for a busy
 server, which needs several iterations of its event loop for the handshake. The server keeps an offered key valid
@@ -179,23 +176,6 @@ def sizes_in(prefix: bytearray | memoryview) -> tuple[int, int]:
     return header_bytes, payload_bytes
 
 
-def first_frame(data: memoryview) -> tuple[bytes, memoryview, memoryview] | None:
-    """Split `data` into a header, a payload and the rest, or return None if it has no complete frame."""
-    if len(data) < PREFIX_BYTES:
-        return None
-    header_bytes, payload_bytes = sizes_in(data)
-    start = PREFIX_BYTES + header_bytes
-    if len(data) < (end := start + payload_bytes):
-        return None
-    return bytes(data[PREFIX_BYTES:start]), data[start:end], data[end:]
-
-
-def read_ahead(connection: socket.socket) -> memoryview:
-    """Return up to READ_AHEAD_BYTES that have arrived. It is empty at the end of the stream. May raise `OSError`."""
-    buffer = np.empty(READ_AHEAD_BYTES, np.uint8).data
-    return memoryview(bytes(buffer[: connection.recv_into(buffer, 0, socket.MSG_DONTWAIT)]))
-
-
 def buffers_for(prefix: bytearray) -> tuple[memoryview, memoryview]:
     """Allocate the header and payload buffers that a frame's prefix announces. Raise `LaneBroken` if it is invalid."""
     header_bytes, payload_bytes = sizes_in(prefix)
@@ -231,8 +211,6 @@ class Lane:
         self._connection = flow.controlled(connection, flow.LANE_BYTES)
         self.stall_ms = stall_ms
         self._prefix = bytearray(_PREFIX.size)
-        self._unread = _EMPTY
-        """The bytes that `receive_small` has read and not returned."""
 
     @property
     def connection(self) -> socket.socket:
@@ -254,32 +232,12 @@ class Lane:
         self._fill(payload)
         return bytes(header), payload.toreadonly()
 
-    def receive_small(self, timeout_s: float) -> tuple[bytes, memoryview] | None:
-        """Return the next frame if it begins within `timeout_s` and arrives in one piece. May raise `OSError`.
-
-        Otherwise return None. `receive` then continues with the same frame, or reports the end of the stream.
-        """
-        if not self._unread:
-            poll = select.poll()
-            poll.register(self._connection.fileno(), select.POLLIN)
-            if not getattr(self._connection, "pending", int)() and not poll.poll(1000 * timeout_s):
-                return None
-            try:
-                self._unread = read_ahead(self._connection)
-            except BlockingIOError:  # Only a part of a TLS record has arrived.
-                return None
-        if (found := first_frame(self._unread)) is None:
-            return None
-        header, payload, self._unread = found
-        return header, payload
-
     def _fill(self, into: memoryview, *, idle: bool = False) -> bool:
         """Fill the buffer and return True.
 
         With `idle`, wait indefinitely for the first byte, and return False if the stream ends before that byte.
         """
-        if at := min(len(into), len(self._unread)):
-            into[:at], self._unread = self._unread[:at], self._unread[at:]
+        at = 0
         while at < len(into):
             try:
                 count = self._connection.recv_into(into[at:], 0, socket.MSG_WAITALL)

@@ -1,6 +1,7 @@
 """The signals that only release 0.12.0 reads, and that this release sends for the sake of a rolling upgrade.
 
 Delete this module and its uses in the release after 0.13.0, and reserve the protobuf fields that it names.
+The worker then also needs neither `Push.store_position`, nor the handling of OLDER_SERVER in `api/model/rounds.py`.
 """
 
 from __future__ import annotations

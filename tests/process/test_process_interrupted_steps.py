@@ -1,4 +1,4 @@
-"""Ctrl-C at any point of a push or of the wait for it leaves the step intact (S28 interrupted-steps)."""
+"""Ctrl-C at any point of a push or of the wait for it leaves the step intact (S34 interrupted-steps)."""
 
 from __future__ import annotations
 

@@ -9,6 +9,7 @@ import os
 import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -19,8 +20,8 @@ from paramserver.lab.cluster import Cluster
 from paramserver.lab.lines import SocketFolder
 from paramserver.lab.links.control import Links
 from paramserver.net import lanes
-from paramserver.net.lane_threads import LaneThreads
-from paramserver.net.lanes import Lane, LaneOffer, framed
+from paramserver.net.lanes import Lane, LaneOffer
+from paramserver.worker.transport.push_lane import _CountingSocket
 from tests.process.small import SMALL
 from tests.process.training import PATIENT_S
 
@@ -71,17 +72,16 @@ def test_lane_broken_mid_block_loses_no_step(
 ) -> None:
     """Lanes break halfway through a block, and the result is unchanged. If all break, the client falls back to gRPC."""
     expected = trained(cluster, f"whole_{cuts}")
-    cut, real = [], LaneThreads.send
+    cut, real = [], _CountingSocket.sendmsg
 
-    def send(threads: LaneThreads, header: bytes, payload: memoryview) -> None:
-        if len(cut) < cuts and len(payload) and threads not in cut:
-            cut.append(threads)
-            head, body = framed(header, payload)
-            threads._lane.connection.sendall(bytes(head) + bytes(body[: len(body) // 2]))
-            threads._lane.end()
-        real(threads, header, payload)
+    def send(lane: _CountingSocket, buffers: list[memoryview], *more: Any) -> int:
+        if len(cut) < cuts and len(buffers) > 1 and lane not in cut:
+            cut.append(lane)
+            lane.sendall(bytes(buffers[0]) + bytes(buffers[1][: len(buffers[1]) // 2]))
+            lane.shutdown(socket.SHUT_RDWR)
+        return real(lane, buffers, *more)
 
-    monkeypatch.setattr(LaneThreads, "send", send)
+    monkeypatch.setattr(_CountingSocket, "sendmsg", send)
     assert trained(cluster, f"cut_{cuts}", on_lanes=cuts == 2) == expected
     assert len(cut) >= 2
     assert caplog.text.count("go over gRPC") == (cuts != 2)

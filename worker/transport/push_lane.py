@@ -5,7 +5,7 @@ small step itself, so a script's thread may do the same work: it sends with `sen
 `receive_here` while it waits. Payloads are sent from the gradient's memory, and received into their destination.
 
 Ctrl-C can interrupt a script's thread anywhere. The lane's thread then continues at the same byte
-(S28 interrupted-steps), for three reasons:
+(S34 interrupted-steps), for three reasons:
 
 - `_CountingSocket` records the size of each transfer before Python can run a signal handler.
 - One assignment moves either direction to its next `_Transfer`, after all other work is done.
