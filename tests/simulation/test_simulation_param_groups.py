@@ -88,6 +88,12 @@ def test_a_step_has_one_norm_when_its_contributions_change(mode: Mode, case: str
     reach((case, "blocks clipped"), mode=mode)
 
 
+def test_a_model_without_groups_has_one_plan_and_one_norm_per_step() -> None:
+    """Such a model stores the norm only after a step that had one, in front of its optimizer's scalars."""
+    cases = (OTHER_GRADIENTS, "blocks clipped"), "blocks skipped", "tensors without a gradient", LEADER_KILLED
+    run_until(partial(run, has_groups=False), *cases, seeds=seeds_with(Mode.FIXED))
+
+
 def test_a_leader_killed_between_staging_and_release_loses_nothing() -> None:
     reach((KILLED_WHILE_STAGED, "staged sums applied", "blocks clipped"))
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from numbers import Real
@@ -104,17 +103,23 @@ def plan_of(spec: ModelSpec, base: StepPlan, hyperparameters: Hyperparameters | 
     given = _per_group(spec, hyperparameters)
     groups, explicit = [], []
     for index, (own, (field, values)) in enumerate(zip(spec.groups, given, strict=True)):
-        groups.append(overridden(own, values, field))
+        groups.append(_checked(overridden(own, values, field), field))
         names_rate = not isinstance(values, Mapping) or not _RATE_NAMES.isdisjoint(values)
         if names_rate and groups[index].learning_rate == own.learning_rate:
             explicit.append(index)
     if not (spec.param_groups or explicit) and groups == [spec.optimizer]:
         return base
-    plan = replace(base, groups=tuple(groups), explicit_rates=tuple(explicit))
-    if problems := plan.validate():
-        renamed = (replace(one, field=_field_of(one.field, hyperparameters)) for one in problems)
-        raise InvalidArgument(listed(renamed), "nothing was sent")
-    return plan
+    if problems := base.validate():
+        raise InvalidArgument(listed(problems), "nothing was sent")
+    return replace(base, groups=tuple(groups), explicit_rates=tuple(explicit))
+
+
+def _checked(group: OptimizerSpec, field: str) -> OptimizerSpec:
+    """Return the group, or raise InvalidArgument with `field` as the name of the argument that has set it."""
+    if problems := group.validate():
+        named = (replace(one, field=one.field.replace("optimizer", field)) for one in problems)
+        raise InvalidArgument(listed(named), "nothing was sent")
+    return group
 
 
 def _per_group(spec: ModelSpec, hyperparameters: Hyperparameters | None) -> list[tuple[str, Any]]:
@@ -122,7 +127,8 @@ def _per_group(spec: ModelSpec, hyperparameters: Hyperparameters | None) -> list
     count = len(spec.groups)
     if isinstance(hyperparameters, Mapping | None):
         values = hyperparameters or {}
-        if not spec.tensors and spec.has_rate_of_table and (other := values.keys() - _RATE_NAMES - {"weight_decay"}):
+        # Scripts may pass `weight_decay` to a model of tables, although it has no effect there.
+        if spec.has_rate_of_table and (other := values.keys() - _RATE_NAMES - {"weight_decay"}):
             raise InvalidArgument(
                 f"hyperparameters: model {spec.name!r} has only tables, which cannot change {listed(other, ', ')}",
                 "pass learning_rate, or table_rates=",
@@ -138,14 +144,9 @@ def _per_group(spec: ModelSpec, hyperparameters: Hyperparameters | None) -> list
             f"hyperparameters do not match the {count} parameter groups of model {spec.name!r}",
             "pass one dictionary for all groups, or a list with one per group",
         )
-    return [(f"hyperparameters[{index}]", values) for index, values in enumerate(hyperparameters)]
-
-
-def _field_of(field: str, hyperparameters: Hyperparameters | None) -> str:
-    """Rename a field of a plan, such as `param_groups[0].beta1`, after the argument that has set it."""
-    if isinstance(hyperparameters, Mapping):
-        return re.sub(r"^param_groups\[\d+\]", "hyperparameters", field)
-    return field.replace("param_groups", "hyperparameters")
+    # An adapter passes complete optimizers, which the script has set through its `param_groups`.
+    names = ("param_groups" if isinstance(one, OptimizerSpec) else "hyperparameters" for one in hyperparameters)
+    return [(f"{name}[{index}]", hyperparameters[index]) for index, name in enumerate(names)]
 
 
 def checked_norm(max_grad_norm: object) -> float | None:

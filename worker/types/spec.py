@@ -437,8 +437,8 @@ def _tensors(tensors: Shapes) -> tuple[TensorSpec, ...]:
 def unnamed_arrays(field: str, value: object) -> InvalidArgument:
     """Return the error for a list, a single array or another value in place of a mapping from names to arrays."""
     return InvalidArgument(
-        f"{field}: expected a mapping of tensor names to arrays, received {type(value).__name__}",
-        "name each array, as in {'w': w, 'b': b} or {str(i): array for i, array in enumerate(arrays)}",
+        f"{field}: {type(value).__name__}",
+        "expected a mapping of tensor names to arrays, so name each array, as in {'w': w, 'b': b}",
     )
 
 

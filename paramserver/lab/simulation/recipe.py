@@ -40,7 +40,13 @@ AMBUSH_PROBABILITY = 0.1
 
 class RecipeLoad(SystemLoad):
     def __init__(
-        self, *, seed: int, load_ms: int, optimizer: OptimizerSpec | None = None, one_block: bool = False
+        self,
+        *,
+        seed: int,
+        load_ms: int,
+        optimizer: OptimizerSpec | None = None,
+        one_block: bool = False,
+        has_groups: bool = True,
     ) -> None:
         source = stream(seed, "recipe")
         super().__init__(seed=seed, load_ms=load_ms, mode=source.choice((Mode.FIXED, Mode.FIXED, Mode.ELASTIC)))
@@ -58,6 +64,9 @@ class RecipeLoad(SystemLoad):
         spec = replace(self.training.spec, tensors=tensors, optimizer=optimizer, param_groups=groups)
         if one_block:
             spec = replace(spec, tensors=tensors[1:3])
+        if not has_groups:
+            trained = tuple(replace(one, group=0) for one in spec.tensors if not one.buffer)
+            spec = replace(spec, tensors=trained, param_groups=())
         if spec.mode is Mode.FIXED:
             self._count = max(spec.ranks, source.choice((1, 2, 2, 3)))
         spec, codecs = draw_codecs(seed, replace(spec, ranks=self._count))
@@ -152,4 +161,5 @@ class RecipeLoad(SystemLoad):
 
 def run_recipe_case(case: Case) -> Report:
     """Run the recipe workload. The same case always gives the same report and trace hash."""
-    return run_load(case, RecipeLoad(seed=case.seed, load_ms=case.options.load_ms))
+    has_groups = stream(case.seed, "groups").random() < 0.7
+    return run_load(case, RecipeLoad(seed=case.seed, load_ms=case.options.load_ms, has_groups=has_groups))

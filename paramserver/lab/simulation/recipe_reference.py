@@ -1,4 +1,4 @@
-"""Computes the expected weights of a model with parameter groups, in plain NumPy.
+"""Computes the expected weights of a model whose steps have hyperparameters, in plain NumPy.
 
 A rank may compute a different gradient after a restart, so the result does not depend on the seed alone. Workers
 therefore report each attempt at a step to this reference. When any replica first updates a block, the reference
@@ -69,7 +69,7 @@ class Recipe(Training):
 
     def plan(self, step: int) -> StepPlan:
         source = stream(self._seed, f"plan {step}")
-        groups = tuple(_varied(group, source) for group in self.spec.param_groups)
+        groups = tuple(_varied(group, source) for group in self.spec.groups)
         return StepPlan(groups, source.choice((1.0, 30.0, 1000.0)) if self._clips else None, self.tracked)
 
     def at(self, version: int) -> Array:
@@ -168,7 +168,8 @@ class Recipe(Training):
                 continue
             place, group = self._place(block, position), plan.groups[self.spec.tensors[position].group]
             count, state = self._parts.get((block, position), (0, group.first_state(place.stop - place.start)))
-            if isinstance(group, Adam):  # As in PyTorch, bias correction uses powers of the current betas.
+            # As in PyTorch, the bias correction of a parameter group uses powers of the current betas.
+            if isinstance(group, Adam) and self.spec.param_groups:
                 state = state[0], (_power(group.beta1, count), _power(group.beta2, count))
             mean = total[place] / np.float32(len(attempts) * factor)
             weights[place], state = group.textbook(weights[place], mean, state, group.learning_rate)

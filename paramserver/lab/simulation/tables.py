@@ -137,7 +137,7 @@ class TableLoad(SystemLoad):
         if command.step == self.tables.version_of(part):
             ranks = [rank for rank in range(command.contributors.bit_length()) if command.contributors >> rank & 1]
             skipped, factor, rate = self._decisions(command, ranks)
-            first = (self.training.spec.param_groups or (self.training.spec.optimizer,))[0].learning_rate
+            first = self.training.spec.groups[0].learning_rate
             own = [table.optimizer.learning_rate for table in self.tables.tables]
             rates = [None if rate is None else float32(one * (rate / first)) for one in own]
             self.tables.advance(part, () if skipped else ranks, len(ranks) * factor, rates)

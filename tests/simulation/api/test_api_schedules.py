@@ -114,6 +114,22 @@ def test_both_stored_forms_train_alike(cluster, client, tmp_path, seed):
     np.testing.assert_allclose(results[0][1], results[1][1], rtol=1e-5, atol=1e-6)
 
 
+@pytest.mark.parametrize(("saved", "existing"), [("plain", "clipped"), ("clipped", "plain")])
+def test_a_checkpoint_replaces_a_model_that_was_created_with_other_clipping(client, tmp_path, saved, existing):
+    with opened(client, "saved", **FORMS[saved]) as model:
+        change_of(model)
+        model.save(tmp_path / "m.npz")
+    with opened(client, **FORMS[existing]) as model:
+        change_of(model, hyperparameters={"lr": 5})
+    with pytest.raises(errors.FailedPrecondition, match="would replace"):
+        client.load(tmp_path / "m.npz", name="m")
+    client.load(tmp_path / "m.npz", name="m", replace=True)
+    assert opened(client, **FORMS[existing]).push_pull(ONES).result()["a"][0] == -2
+    opened(client, "other", **FORMS[existing], ranks=2, rank=None)
+    with pytest.raises(errors.SpecMismatch, match=r"it has ranks 2, but the request has ranks 1\b"):
+        client.load(tmp_path / "m.npz", name="other", replace=True)
+
+
 def clipped_once(client):
     model = client.model("m", paramserver.Spec(ONES, paramserver.adam()), initial=ZEROS, rank=0, max_grad_norm=1.0)
     model.push_pull(ONES).result()
@@ -181,5 +197,5 @@ def test_errors_about_hyperparameters_name_no_groups_and_no_framework(cluster, f
 @pytest.mark.parametrize("arrays", [list(ONES.values()), tuple(ONES.values()), ONES["a"]], ids=["list", "tuple", "one"])
 @pytest.mark.parametrize("argument", ["initial", "tensors"])
 def test_arrays_without_names_are_reported_as_such(client, argument, arrays):
-    with pytest.raises(errors.InvalidArgument, match=f"{argument}: expected a mapping .* name each array"):
+    with pytest.raises(errors.InvalidArgument, match=f"{argument}: .* expected a mapping .* name each array"):
         client.model("m", optimizer=paramserver.sgd(1.0), **{argument: arrays})

@@ -152,18 +152,14 @@ class Lifecycle:
         if loaded.rates and scales_groups(spec):
             require(ALL_PLANS, self._leader.lacking, f"the changed learning rate of model {spec.name!r}")
         saved_shifts = [table.shift for table in spec.tables]
+        changes_form = False
         if not changes:
-            before = self._machine.named(spec.name)
-            # Another spec is reported as such. The upload of a published version replaces nothing.
-            if before and with_limits_of(before.spec, spec) == before.spec and spec.mode is not Mode.PUBLISHED:
-                await self._check_replaceable(caller, before, replacement)
-            self._refuse_unexpected_drops(spec, loads=True)
-            spec = replace(await self._grow_existing(caller, spec), history=spec.history, card=spec.card)
+            spec, changes_form = await self._replacing(caller, spec, replacement)
         rule = self._rule(spec)
         spec, copy_of = with_shifts(spec, saved_shifts), self._with_same_tables(spec) if changes else 0
         spec, groups = await self._place(spec, rule, parts=parts, copy_of=copy_of)
         try:
-            answer = await self._commit_spec(caller, LoadModel(spec, loaded, rule, changes, groups))
+            answer = await self._commit_spec(caller, LoadModel(spec, loaded, rule, changes or changes_form, groups))
         except NotApplied as refused:
             if refused.answer.reason != Reason.CONFLICT or not refused.answer.value:
                 raise
@@ -176,6 +172,24 @@ class Lifecycle:
         # Renew again, because waiting for a slow data group may have used up most of the lease.
         self._leader.renewed(lease)
         return model
+
+    async def _replacing(
+        self, caller: SessionProof, saved: ModelSpec, replacement: Replacement
+    ) -> tuple[ModelSpec, bool]:
+        """Check a load against the model that has its name, and return the spec to load. Raises `Refusal`.
+
+        The second result is whether the two differ only in their stored form, which the load then changes.
+        """
+        before, asked = self._machine.named(saved.name), saved
+        if before is not None and (alike := saved.in_form_of(before.spec)) != saved:
+            asked = replace(alike, block_bytes=before.spec.block_bytes)  # The default depends on the form.
+        # Another spec is reported as such. The upload of a published version replaces nothing.
+        matches = before is not None and with_limits_of(before.spec, asked) == before.spec
+        if before is not None and matches and saved.mode is not Mode.PUBLISHED:
+            await self._check_replaceable(caller, before, replacement)
+        self._refuse_unexpected_drops(asked, loads=True)
+        spec = replace(await self._grow_existing(caller, asked), history=saved.history, card=saved.card)
+        return replace(spec, param_groups=saved.param_groups, block_bytes=saved.block_bytes), matches and asked != saved
 
     async def delete_model(
         self,

@@ -19,7 +19,6 @@ _PLAIN_FIELDS = (
     "staleness",
     "reduction",
     "non_finite",
-    "block_bytes",
     "log_codec",
 )
 
@@ -35,7 +34,7 @@ def mismatch(existing: ModelSpec, asked: ModelSpec) -> Refusal:
             differences.append(("tensors", *_counted(existing.tensors, asked.tensors)))
         else:
             differences.append((f"tensors[{first}]", _tensor(existing.tensors[first]), _tensor(asked.tensors[first])))
-    if not differences:  # The client has not adopted the stored form, or a model of tables has another first table.
+    if not differences:
         differences = _differences(*(_stored_form(spec) for spec in (existing, asked)))
     expected = "; ".join(_named(field, here) for field, here, _ in differences)
     received = "; ".join(_named(field, there) for field, _, there in differences)
@@ -57,7 +56,9 @@ def _settings(spec: ModelSpec) -> dict[str, object]:
 
 
 def _stored_form(spec: ModelSpec) -> dict[str, object]:
-    return {"learning_rate": decimal(spec.optimizer.learning_rate), "param_groups": len(spec.param_groups)}
+    """Return the fields that usually follow from the others. They are reported only if nothing else differs."""
+    rate = decimal(spec.optimizer.learning_rate)
+    return {"block_bytes": spec.block_bytes, "param_groups": len(spec.param_groups), "learning_rate": rate}
 
 
 def _differences(existing: dict[str, object], asked: dict[str, object]) -> list[tuple[str, str, str]]:

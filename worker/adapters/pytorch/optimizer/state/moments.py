@@ -87,4 +87,4 @@ def fill(checkpoint: Checkpoint, state: Mapping[str, Mapping[str, Any]]) -> Chec
 
 
 def _initial_sum(spec: ModelSpec, group: int) -> float:
-    return (spec.param_groups or (spec.optimizer,))[group].numbers()["initial_accumulator_value"]
+    return spec.groups[group].numbers()["initial_accumulator_value"]
