@@ -140,7 +140,7 @@ class Initializer:
             if initial is None:
                 self.state = (
                     f"model {model.spec.name!r} has no values yet; they come from a client that was given `initial`, "
-                    "which with DistributedOptimizer is rank 0"
+                    "which is usually rank 0"
                 )
             elif await self._fill(model, initial):
                 backoff.reset()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import re
 import signal
@@ -207,6 +208,39 @@ def test_rank_with_different_shapes_is_rejected(cluster: Cluster) -> None:
     assert "8.bias" in str(caught.value)
     assert "10" in str(caught.value)
     assert "11" in str(caught.value)
+
+
+def test_clipping_can_be_turned_on_and_off_for_a_model_without_groups(cluster: Cluster) -> None:
+    net, reference = net_of(), net_of()
+    plain = torch.optim.SGD(reference.parameters(), lr=0.1, momentum=0.9)
+    for step, limit in enumerate((None, 0.01, None)):
+        options = {"name": "clipped later", "servers": cluster.endpoints, "max_grad_norm": limit}
+        with DistributedOptimizer(paramserver.momentum(0.1), net.named_parameters(), **options) as optimizer:
+            optimizer.zero_grad()
+            loss_of(net, step, 0).backward()
+            optimizer.step()
+        plain.zero_grad()
+        loss_of(reference, step, 0).backward()
+        torch.nn.utils.clip_grad_norm_(reference.parameters(), limit or float("inf"))
+        plain.step()
+    assert max(distances(net, reference).values()) <= 1e-5
+
+
+def test_a_model_without_groups_starts_from_the_moments_of_a_checkpoint(cluster: Cluster) -> None:
+    reference, options = net_of(), {"name": "moments", "servers": cluster.endpoints}
+    plain = torch.optim.Adam(reference.parameters(), lr=0.01)
+    loss_of(reference, 0, 0).backward()
+    plain.step()
+    net = copy.deepcopy(reference)
+    DistributedOptimizer(paramserver.adam(0.01), net.named_parameters(), **options).close()
+    with DistributedOptimizer(torch.optim.Adam(net.parameters(), lr=0.01), net, **options) as optimizer:
+        optimizer.load_state_dict(copy.deepcopy(plain.state_dict()))
+        for module, one in ((net, optimizer), (reference, plain)):
+            one.zero_grad()
+            loss_of(module, 1, 0).backward()
+            one.step()
+        assert not optimizer.model.spec.param_groups
+    assert max(distances(net, reference).values()) <= 1e-5
 
 
 class Data(torch.utils.data.Dataset):  # type: ignore[type-arg]

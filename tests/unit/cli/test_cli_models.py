@@ -111,3 +111,11 @@ def test_publish_passes_its_timeout_to_the_publisher(monkeypatch: pytest.MonkeyP
     args = ["weights", "publish", str(tmp_path / "w.npz"), "--servers", "127.0.0.1:7101", "--timeout", "60"]
     assert entry.run(args) == codes.UNREACHABLE
     assert timeouts == [60]
+
+
+@pytest.mark.parametrize("groups", [None, []], ids=["plain", "clipped"])
+def test_a_model_of_tables_is_shown_without_an_optimizer_of_its_own(groups) -> None:
+    tables = {"w": paramserver.table(1, paramserver.ftrl(0.5), max_rows=100)}
+    spec = paramserver.Spec({}, paramserver.sgd(0.5), tables=tables, param_groups=groups).named("clicks")
+    model = SimpleNamespace(spec=spec, model=1, generation=1, open=True, rates=(), shards=(), ranks=())
+    assert "sgd" not in str(models._as_json(model)).lower()
