@@ -50,7 +50,7 @@ def norm_in(spec: ModelSpec, scalars: tuple[float, ...]) -> float:
     """Return the gradient norm of the block's last step, SKIPPED or NO_NORM."""
     if spec.param_groups:
         return scalars[0]
-    return scalars[1] if scalars and has_norm_mark(spec, scalars) else NO_NORM
+    return scalars[1] if len(scalars) >= NORM_SCALARS and scalars[0] == NORM_MARK else NO_NORM
 
 
 def with_norm(spec: ModelSpec, scalars: tuple[float, ...], norm: float) -> tuple[float, ...]:

@@ -424,7 +424,9 @@ def _named(problem: Problem, model: ModelSpec) -> Problem:
 def _tensors(tensors: Shapes) -> tuple[TensorSpec, ...]:
     if isinstance(tensors, Mapping):
         return tuple(TensorSpec(_name(name), _shape(name, like)) for name, like in tensors.items())
-    found = tuple(tensors) if isinstance(tensors, Iterable) and not hasattr(tensors, "shape") else (tensors,)
+    if hasattr(tensors, "shape") or not isinstance(tensors, Iterable):
+        raise unnamed_arrays("tensors", tensors)
+    found = tuple(tensors)
     for one in found:
         if hasattr(one, "shape") and not isinstance(one, TensorSpec):
             raise unnamed_arrays("tensors", tensors)

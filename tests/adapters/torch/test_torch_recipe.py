@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import threading
 from functools import partial
 
 import pytest
@@ -13,6 +14,7 @@ from torch.optim import lr_scheduler
 import paramserver
 from paramserver import errors
 from paramserver.cli import main
+from paramserver.worker.adapters.pytorch.optimizer.gradients import conflicts
 from tests.adapters.devices import DEVICE
 from tests.adapters.torch.ranks import Job, Net, assert_close, assert_equal, groups_of, loss_of, servers_step, step_once
 from tests.adapters.torch.schedulers import FACTORIES
@@ -296,6 +298,29 @@ def test_ranks_that_disagree_all_get_an_error_and_nothing_is_applied(servers, di
             return servers_step(optimizer)
 
     assert job.run(run) == [0, 0]
+
+
+def test_a_rank_that_has_repeated_a_disputed_step_closes_without_another_error(servers, monkeypatch):
+    """Rank 1 stores its rate only after rank 0 has sent the step again, so that step never completes."""
+    job, repeated, settle, own = Job(servers, 2), threading.Event(), conflicts.settle, threading.local()
+
+    def in_turn(steps, final, send_again, timeout):
+        def send():
+            future = send_again()
+            repeated.set()
+            return future
+
+        assert not own.rank or repeated.wait(60)
+        return settle(steps, final, send, timeout)
+
+    def run(rank):
+        net, own.rank = Net(), rank
+        with job.wrap(torch.optim.SGD(net.parameters(), 0.1 + rank), net, rank) as optimizer:
+            with pytest.raises(errors.FailedPrecondition, match="ranks disagree on learning_rate"):
+                step_once(net, optimizer, 0, rank)
+
+    monkeypatch.setattr(conflicts, "settle", in_turn)
+    job.run(run)
 
 
 def test_rank_with_different_parameter_groups_is_rejected(servers):

@@ -164,6 +164,11 @@ class TrainingLoop:
         """The future of the last push, if the script has never waited for it."""
         return None if self.pending is None or self.pending._observed else self.pending
 
+    def notice_push(self) -> None:
+        """Record that the script has learned the outcome of the last push without its future, so closing ignores it."""
+        if (future := self.unobserved) is not None:
+            future._observed = True
+
     def unnoticed_problem(self) -> str:
         """Describe the last push if it has not succeeded and the script has never waited for it, or else return ""."""
         future = self.unobserved

@@ -59,6 +59,7 @@ def settle(steps: ModelSteps, final: Any, send_again: Callable[[], Future[Any]],
         future.add_done_callback(lambda _: done.set())
         while not done.wait(_POLL_S):
             if disagree():
+                steps.notice_push()
                 return False
         if not is_conflict(future.exception()):
             future.result()
