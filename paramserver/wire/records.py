@@ -14,7 +14,7 @@ LARGE_STATE_BYTES_MAX = PARTS_MAX * STATE_BYTES_MAX
 """The maximum size of a record that is stored in parts (`record_parts.py`), as `Model.track` may do."""
 GATHER_BYTES_MAX = 64 << 10
 """The maximum size of one rank's value in a `gather()` call."""
-POSITION_BYTES_MAX = 64 << 10
+POSITION_BYTES_MAX = 128 << 10
 """The maximum size of the position that a push carries."""
 KEY_BYTES_MAX = 256
 POSITION_KEY = "position"

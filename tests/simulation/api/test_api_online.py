@@ -128,7 +128,7 @@ def test_rejected_push_stores_no_position(client):
     with pytest.raises(errors.NonFinite):
         model.push(events(np.nan), position=1)
     with pytest.raises(errors.InvalidArgument, match="position takes at least"):
-        model.push(events(1), position="x" * 70_000)
+        model.push(events(1), position="x" * 140_000)
     step = model.begin(position=2)
     step.put("w", events(2)["w"])
     step.finish().result()

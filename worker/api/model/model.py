@@ -464,7 +464,7 @@ class Model:
             table_rates: The learning rate of some tables for this step only, by name. All ranks must pass the same
                 values. The other tables' rates change in proportion to the model's rate.
             position: Where this push's batch ends in your stream, such as a dictionary of offsets. It may be at most
-                64 KiB of numbers, strings, lists and dictionaries. A restarted worker reads it from `position` or
+                128 KiB of numbers, strings, lists and dictionaries. A restarted worker reads it from `position` or
                 `pending_position`. Storing it costs one more round trip.
 
         Returns:
