@@ -127,6 +127,16 @@ groups:
         annotations:
           summary: Model {{ $labels.model }} has a backlog in {{ $value }} partitions that do not advance
           description: Check that every rank has a running worker. `paramserver model show` lists the partitions.
+      # Only a worker can measure the lag, so a job that dies while it has none needs its own rule.
+      - alert: ParamserverStreamWorkerMissing
+        expr: >-
+          max by (job, model) (paramserver_model_free_ranks) > 0
+          and max by (job, model) (paramserver_stream_following) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: Model {{ $labels.model }} follows a stream, but {{ $value }} of its ranks have no worker
+          description: Restart the job, because new events are not being read. To retire it, run it once with follow=False.
       - alert: ParamserverRunStale
         expr: >-
           time() - max by (job, model) (paramserver_run_version_timestamp_seconds) > 3600

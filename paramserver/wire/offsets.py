@@ -48,6 +48,8 @@ class Progress:
     marks: Mapping[Partition, Mark] = field(default_factory=dict)
     ranks: int = 0
     """The number of ranks that the model had."""
+    follows: bool = False
+    """Whether the loop waits for new events forever, so that a rank without a worker is a failure. Stored if true."""
 
     def as_position(self) -> dict[str, Any]:
         added = {"kind": self.kind, "identity": self.identity, "marks": dict(self.marks), "ranks": self.ranks}
@@ -59,13 +61,14 @@ class Progress:
             "starts": dict(self.starts),
             "events": self.events,
             **(added if self.kind else {}),
+            **({"follows": True} if self.follows else {}),
         }
 
     def lag(self, partition: Partition) -> int:
         return max(0, self.ends.get(partition, 0) - self.offsets[partition])
 
 
-_FORMATS = (Progress().as_position().keys(), Progress(kind="any").as_position().keys())
+_FORMATS = [one.as_position().keys() for one in (Progress(), Progress(kind="any"), Progress(kind="any", follows=True))]
 
 
 def owner(partition: Partition, ranks: int) -> int:
@@ -144,6 +147,7 @@ def merged(parts: Iterable[Progress | None]) -> Progress:
         kind=max((one.kind for one in known), default=""),
         identity=max((one.identity for one in known), default=""),
         marks=dict(marks),
+        follows=any(one.follows for one in known),
         source=max((one.source for one in known), default=""),
         offsets=highest(one.offsets for one in known),
         ends=highest(one.ends for one in known),

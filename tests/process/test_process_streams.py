@@ -114,3 +114,5 @@ def test_model_show_and_the_metrics_have_offsets_lag_and_skipped_batches(cluster
     assert f'paramserver_stream_offset{{model="{mode}",partition="1"}} 12.0' in metrics
     assert f'paramserver_stream_lag{{model="{mode}",partition="1"}} 8.0' in metrics
     assert f'paramserver_stream_skipped_batches_total{{model="{mode}"}} 1.0' in metrics
+    assert f'paramserver_model_free_ranks{{model="{mode}"}}' in metrics
+    assert f'paramserver_stream_following{{model="{mode}"}} 1.0' in metrics

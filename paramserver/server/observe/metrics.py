@@ -137,6 +137,7 @@ class Metrics:
         yield from self._models()
         yield from _reads(self._load.reads.totals)
         yield from _tables(status.groups)
+        yield _free_ranks(self._catalogue())
         yield from _rounds(self._catalogue())
         yield from _runs(self._catalogue())
         yield from self._disk_space(status)
@@ -311,6 +312,8 @@ def _streams(models: Mapping[str, Progress]) -> Iterator[Metric]:
     yield _gauge("stream_lag", "How far the partition extended beyond that offset at the last push.", lags, names)
     skipped = {name: progress.skipped for name, progress in models.items()}
     yield _counter("stream_skipped_batches", "Batches of the model's stream that were skipped.", ["model"], skipped)
+    follows = {name: progress.follows for name, progress in models.items()}
+    yield _gauge("stream_following", "1 if the stream's workers run with follow=True.", follows, ["model"])
 
 
 def _tables(groups: Iterable[pb.GroupState]) -> Iterator[Metric]:
@@ -345,6 +348,12 @@ def _runs(models: Iterable[ModelRecord]) -> Iterator[Metric]:
     yield _gauge("run_versions", "Versions that the run keeps.", counts, ["model"])
     active = {model.spec.name: model.leases[0].held for model, _, _ in runs}
     yield _gauge("run_active", "1 if a job holds the run's lease.", active, ["model"])
+
+
+def _free_ranks(models: Iterable[ModelRecord]) -> Metric:
+    trained = sorted((one for one in models if one.spec.mode is not Mode.PUBLISHED), key=lambda one: one.model)
+    free = {one.spec.name: sum(not lease.held for lease in one.leases) for one in trained[-MODELS_MAX:]}
+    return _gauge("model_free_ranks", "Ranks of the model that no worker holds.", free, ["model"])
 
 
 def _rounds(models: Iterable[ModelRecord]) -> Iterator[Metric]:

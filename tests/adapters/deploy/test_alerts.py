@@ -195,8 +195,11 @@ def stream(*partitions: tuple[str, str]) -> dict[str, str]:
         (stream(("9x80", "500x80")), "StreamStalled"),
         (CONNECTED | stream(("9x80", "500x80")), "StreamStalled"),
         (stream(("9+9x80", "500x80"), ("9x80", "500x80")), "StreamStalled"),
+        (stream(("9x80", "0x80")) | {"stream_following": "1x80", "model_free_ranks": "0x80"}, ""),
+        (stream(("9x80", "0x80")) | {"stream_following": "1x80", "model_free_ranks": "1x80"}, "StreamWorkerMissing"),
+        (stream(("9x80", "0x80")) | {"stream_following": "0x80", "model_free_ranks": "2x80"}, ""),
     ],
-    ids=["no stream", "quiet", "catching up", "dead job", "hung job", "one dead rank"],
+    ids=["no stream", "quiet", "catching up", "dead job", "hung job", "one dead rank", "idle", "died idle", "finished"],
 )
 def test_alerts_tell_a_stalled_stream_from_a_quiet_one(metrics: dict[str, str], alert: str, tmp_path: Path) -> None:
     expect_alert(metrics, alert, tmp_path)

@@ -180,7 +180,7 @@ class StreamLoop:
                 # An idle rank must not make the other ranks wait for its batches.
                 reading = self._read_next(self._wait_s if chunk.events or not self._lockstep else 0.0)
                 ranks, self._starts_at_end = self._handle.engine.model.spec.ranks, False
-                self._last = replace(chunk.progress, skipped=self._skipped, ranks=ranks)
+                self._last = replace(chunk.progress, skipped=self._skipped, ranks=ranks, follows=self._follow)
                 yield from self._offer(chunk)
             elif self._follow or (not self._lockstep and (yield from _result(self._read(self._reader.has_unread())))):
                 reading = self._read_next(self._wait_s)
@@ -193,9 +193,10 @@ class StreamLoop:
         if not self._lockstep:
             last, now = self._last, chunk.progress
             moved = any(offset != last.offsets.get(one, 0) for one, offset in now.offsets.items())
-            # A lag that this rank will never reduce would keep an alert firing.
+            # The alerts would misjudge a lag that this rank will never reduce, or another loop's `follow`.
             has_stale_lag = any(last.lag(one) and not (one in now.offsets and now.lag(one)) for one in last.offsets)
-            return moved or has_stale_lag or self._skipped != last.skipped
+            has_stale_follows = bool(last.kind) and last.follows != self._follow
+            return moved or has_stale_lag or has_stale_follows or self._skipped != last.skipped
         # Every rank steps while any partition has events, and then until it has as many steps as the others.
         progress, steps = yield from self._call(stored.applied(self._handle.engine))
         if self._steps.step < max(steps):

@@ -81,11 +81,14 @@ def full_scrape() -> str:
         RoundRecord(3, 4, (Member(1, 1, 1),), late=(0,)),
         RoundRecord(4, 5, (Member(0, 1, 1), Member(2, 1, 1)), late=(1,)),
     )
-    model: Any = SimpleNamespace(model=7, spec=SimpleNamespace(name="mine"), rounds=rounds, published=())
+    spec, leases = SimpleNamespace(name="mine", mode=Mode.ROUNDS), [SimpleNamespace(held=at < 2) for at in range(3)]
+    model: Any = SimpleNamespace(model=7, spec=spec, rounds=rounds, published=(), leases=leases)
     label = SimpleNamespace(name=tensor_name([Label(step=5, size=100, time=1_800_000_000)], 1))
-    stored = SimpleNamespace(model=10, spec=SimpleNamespace(name="run@5", tensors=[label]), rounds=(), published=())
+    spec = SimpleNamespace(name="run@5", mode=Mode.PUBLISHED, tensors=[label])
+    stored = SimpleNamespace(model=10, spec=spec, rounds=(), published=())
     version, lease = SimpleNamespace(layout=RUN_LAYOUT, weights=10), SimpleNamespace(held=True)
-    run = SimpleNamespace(model=9, spec=SimpleNamespace(name="run"), rounds=(), published=[version], leases=[lease])
+    spec = SimpleNamespace(name="run", mode=Mode.PUBLISHED)
+    run = SimpleNamespace(model=9, spec=spec, rounds=(), published=[version], leases=[lease])
     collector._catalogue = lambda: [model, run, stored]
     collector._holders = lambda: {1, 2}
     collector._gauges = lambda: dict.fromkeys(GAUGES, 1.0)

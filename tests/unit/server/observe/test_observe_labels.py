@@ -1,10 +1,9 @@
 """Users' text reaches `/metrics` without control characters."""
 
-from types import SimpleNamespace
-
 from prometheus_client import generate_latest
 
 from paramserver.server.observe import metrics
+from paramserver.wire.offsets import Progress
 
 
 def text_of(*families):
@@ -13,7 +12,7 @@ def text_of(*families):
 
 def test_a_partition_with_control_characters_is_escaped_and_has_one_series():
     offsets = dict.fromkeys(["a\x1b[2J\r", "a\\x1b[2J\\x0d", "b\udcff"], 3)
-    text = text_of(*metrics._streams({"m": SimpleNamespace(offsets=offsets, lag=lambda _: 0, skipped=0)}))
+    text = text_of(*metrics._streams({"m": Progress(offsets=offsets)}))
     assert text.replace("\n", "").isprintable()
     assert text.count(r'paramserver_stream_offset{model="m",partition="a\\x1b[2J\\x0d"} 3.0') == 1
     assert r'partition="b\\udcff"' in text

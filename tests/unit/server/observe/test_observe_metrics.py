@@ -148,3 +148,7 @@ def test_round_metrics_report_late_ranks_of_the_latest_round() -> None:
         'round_members{model="mine"} 2.0',
         'round_late{model="mine",rank="1"} 1.0',
     ]
+
+
+def test_free_ranks_are_reported_for_models_that_workers_train() -> None:
+    assert re.findall(r"^paramserver_model_free_ranks(.*)", full_scrape(), re.MULTILINE) == ['{model="mine"} 1.0']
