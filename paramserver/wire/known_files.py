@@ -7,9 +7,11 @@ the number of files. A file's offset is the highest one in its ledger and in any
 
 from __future__ import annotations
 
+import heapq
 import json
 import zlib
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import PurePosixPath
 from typing import NamedTuple, Self
 
@@ -93,10 +95,22 @@ def partition_of(name: str) -> Partition:
     return int(path.stem) if path.stem.isascii() and path.stem.isdigit() else path.name
 
 
-def claimant(name: str, files: int, ranks: int) -> int:
-    """Return the rank that should claim one of `files` files.
+def claimants(names: Sequence[str], loads: Sequence[int], files: int) -> list[int]:
+    """Return the rank that should claim each name. A rank's claim of its share does not change the others' shares.
 
-    A number that does not just count the files is hashed, because timestamps, for example, all have one remainder.
+    A file whose number counts the files goes to the rank of that partition. Each other one goes to the rank with the
+    fewest files, because timestamps, for example, all have one remainder.
+
+    Args:
+        loads: The number of files that each rank already has.
+        files: The number of files in the directory.
     """
-    partition = partition_of(name)
-    return owner(partition if isinstance(partition, int) and partition <= files else str(partition), ranks)
+    numbers = {at: one for at, one in enumerate(map(partition_of, names)) if isinstance(one, int) and one <= files}
+    ranks = {at: owner(number, len(loads)) for at, number in numbers.items()}
+    numbered = Counter(ranks.values())
+    queue = sorted((load + numbered[rank], rank) for rank, load in enumerate(loads))
+    for at in range(len(names)):
+        if at not in numbers:
+            load, ranks[at] = queue[0]
+            heapq.heapreplace(queue, (load + 1, ranks[at]))
+    return [ranks[at] for at in range(len(names))]

@@ -16,7 +16,7 @@ from paramserver.errors import FailedPrecondition
 from paramserver.model import clocks
 from paramserver.model.clocks import Clocks
 from paramserver.wire import offsets
-from paramserver.wire.known_files import FILES, FILES_KEY, KnownFile, Ledger, claimant, files_by_rank, ledgers_in
+from paramserver.wire.known_files import FILES, FILES_KEY, KnownFile, Ledger, claimants, files_by_rank, ledgers_in
 from paramserver.wire.offsets import OFFSETS_KEY, Partition, Progress
 from paramserver.wire.records import POSITION_KEY, STATE_BYTES_MAX, TRACKED_KEY, Record
 from paramserver.worker import plain_data
@@ -158,10 +158,13 @@ def _ledgers(saved: Checkpoint, applied: Progress, ranks: int) -> list[Record]:
     """Divide the known files among the new ranks."""
     claimed = offsets.claimed(saved.records)
     before = files_by_rank(ledgers_in(saved.records, claimed.source), claimed, saved.spec.ranks)
+    # The files that each rank claimed last are the likeliest to grow. As neighbors, they get different ranks.
+    ages = {one: len(part) - at for part in before for at, one in enumerate(part)}
     files = [one.after(applied) for part in before for one in part.values()]
+    files.sort(key=lambda one: (not one.ended, -ages[one.partition]))
     divided: list[dict[Partition, KnownFile]] = [{} for _ in range(ranks)]
-    for one in files:
-        divided[claimant(one.name, len(files), ranks)][one.partition] = one
+    for one, rank in zip(files, claimants([one.name for one in files], [0] * ranks, len(files)), strict=True):
+        divided[rank][one.partition] = one
     return [Record(FILES_KEY, rank, 0, Ledger(claimed.source, own).encoded()) for rank, own in enumerate(divided)]
 
 

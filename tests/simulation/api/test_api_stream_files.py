@@ -14,7 +14,8 @@ import pytest
 import paramserver
 from paramserver import Change, FileSource, errors
 from paramserver.lab.simulation.unattended.programs import sleep
-from paramserver.wire.known_files import claimant
+from paramserver.wire.known_files import claimants
+from paramserver.wire.offsets import Progress
 from paramserver.worker.api.streams import directory, file_reader, files, reader, stored
 from paramserver.worker.checkpoint import resize
 from tests.process.online_helpers import COMPAT
@@ -24,10 +25,6 @@ from tests.simulation.counted_files import append, counts, events, lines, read
 from tests.simulation.seeds import new_seeds
 
 LEASE_S = 11
-
-
-def name_for(rank, ranks=2, suffix=".log"):
-    return next(name for at in range(99) if claimant(name := f"f{at}{suffix}", 1, ranks) == rank)
 
 
 def read_with_all(client, path, ranks, pattern="*", **options):
@@ -51,21 +48,21 @@ def test_a_rotated_file_is_finished_and_its_successor_is_new(client, tmp_path, r
 
 
 def test_a_file_stays_with_its_rank_under_the_name_of_another_rank(client, tmp_path):
-    (before := tmp_path / name_for(0, suffix=".tmp")).write_bytes(lines(0, 10))
+    (before := tmp_path / "0.tmp").write_bytes(lines(0, 10))
     read_with_all(client, tmp_path, 2)
-    append(before.rename(tmp_path / name_for(1)), lines(10, 12))
+    append(before.rename(tmp_path / "1.log"), lines(10, 12))
     assert events(read(client, tmp_path, rank=1, ranks=2)) == []
     assert events(read(client, tmp_path, rank=0, ranks=2)) == lines(10, 12).split()
 
 
 def test_two_ranks_that_claim_one_file_at_once_read_it_once(cluster, client, tmp_path, monkeypatch):
     """The file is renamed after rank 0 has seen it, and rank 1 reads it before the claim of rank 0 is stored."""
-    (before := tmp_path / name_for(0, suffix=".tmp")).write_bytes(lines(0, 10))
+    (before := tmp_path / "0.tmp").write_bytes(lines(0, 10))
     write, other = stored.Ledgers.write, []
 
     async def overtaken(self, ledger, step):
         if self.rank == 0 and not other:
-            before.rename(tmp_path / name_for(1))
+            before.rename(tmp_path / "1.log")
             other.append(cluster.start_thread(lambda: read(cluster.connect(), tmp_path, rank=1, ranks=2)))
             await asyncio.sleep(3)
         await write(self, ledger, step)
@@ -138,6 +135,15 @@ def test_a_rank_leaves_the_files_of_a_rank_that_may_run_the_previous_release(cli
     for at in range(10):
         (tmp_path / f"{1704067201 + 2 * at}.log").write_bytes(lines(20 + at, 21 + at))
     assert read(client, tmp_path, rank=0, ranks=2) == read(client, tmp_path, rank=0, ranks=2) == []
+
+
+def test_the_first_run_after_an_upgrade_reads_every_new_file(client, tmp_path):
+    client.load(COMPAT / "checkpoint-stream-files-1.npz")
+    write_the_files_of_the_fixtures(tmp_path)
+    for at in range(10):
+        (tmp_path / f"{1704067201 + 2 * at}.log").write_bytes(lines(18 + at, 19 + at))
+    read_with_all(client, tmp_path, 2)
+    assert counts(client, 28) == [1] * 28
 
 
 def test_stored_ledgers_and_marks_are_continued(client, tmp_path):
@@ -218,8 +224,76 @@ def test_deleted_files_leave_the_ledger(client, tmp_path, monkeypatch):
 @pytest.mark.parametrize("ranks", [2, 3, 4, 8])
 def test_files_are_shared_evenly_whatever_their_names(cluster, ranks):
     for name_of in ("{}.log".format, "{}000.log".format, "part-{:05d}".format, lambda at: f"{1704067200 + 3600 * at}"):
-        shares = Counter(claimant(name_of(at), 960, ranks) for at in range(960))
-        assert min(shares[rank] for rank in range(ranks)) >= 0.8 * 960 / ranks
+        for count in (ranks, 960):
+            shares = Counter(claimants([name_of(at) for at in range(count)], [0] * ranks, count))
+            assert set(shares.values()) == {count // ranks}
+
+
+FOUR_NAMES = ["api.log", "app.log", "db.log", "web.log"]
+
+
+def write_four_files(path, suffix=""):
+    first = 5 * len(os.listdir(path))
+    for at, name in enumerate(FOUR_NAMES):
+        (path / (name + suffix)).write_bytes(lines(first + 5 * at, first + 5 * at + 5))
+
+
+@pytest.mark.parametrize("order", [(0, 1, 2, 3), (3, 1, 0, 2), "together"], ids=str)
+def test_four_files_keep_four_ranks_busy(cluster, client, tmp_path, order):
+    def work(rank):
+        shares.append(len(events(read(cluster.connect(), tmp_path, rank=rank, ranks=4))))
+
+    write_four_files(tmp_path)
+    shares = []
+    for ranks in [range(4)] if order == "together" else zip(order):
+        cluster.together(work, ranks)
+    assert (shares, counts(client, 20)) == ([5] * 4, [1] * 20)
+
+
+def test_files_that_arrive_one_by_one_go_to_the_ranks_in_turn(client, tmp_path):
+    shares = []
+    for at, name in enumerate(FOUR_NAMES):
+        (tmp_path / name).write_bytes(lines(at, at + 1))
+        shares.append(list(map(len, read_with_all(client, tmp_path, 2))))
+    assert shares == [[1, 0], [0, 1]] * 2
+
+
+def test_a_resize_gives_the_newest_files_to_different_ranks(client, tmp_path):
+    for suffix in (".3", ".2", ".1", ""):
+        write_four_files(tmp_path, suffix)
+        read(client, tmp_path)
+    for at, name in enumerate(FOUR_NAMES):
+        append(tmp_path / name, lines(80 + at, 81 + at))
+    assert list(map(len, read_with_all(client, tmp_path, 4))) == [1] * 4
+
+
+def test_a_late_file_does_not_leave_an_older_one_to_a_rank_that_has_ended(client, tmp_path):
+    for at, name in enumerate(["b.log", "c.log"]):
+        (tmp_path / name).write_bytes(lines(at, at + 1))
+    read(client, tmp_path, rank=0, ranks=2)
+    while not (late := tmp_path / "a.log").exists() or late.stat().st_ctime <= (tmp_path / "c.log").stat().st_ctime:
+        late.write_bytes(lines(2, 3))  # Timestamps are coarse.
+    read(client, tmp_path, rank=1, ranks=2)
+    assert counts(client, 2) == [1, 1]
+
+
+def test_a_rank_that_withdraws_a_claim_takes_another_file(cluster, client, tmp_path, monkeypatch):
+    """Both ranks first choose the same file, which is renamed while rank 0 stores its claim."""
+    (before := tmp_path / "0.tmp").write_bytes(lines(0, 10))
+    (tmp_path / "a.log").write_bytes(lines(10, 20))
+    write, other = stored.Ledgers.write, []
+
+    async def overtaken(self, ledger, step):
+        if self.rank == 0 and not other:
+            before.rename(tmp_path / "1.log")
+            other.append(cluster.start_thread(lambda: read(cluster.connect(), tmp_path, rank=1, ranks=2)))
+            await asyncio.sleep(3)
+        await write(self, ledger, step)
+
+    monkeypatch.setattr(stored.Ledgers, "write", overtaken)
+    assert read(client, tmp_path, rank=0, ranks=2, start="latest") == []
+    append(tmp_path / "a.log", lines(20, 21))
+    assert events(read(client, tmp_path, rank=0, ranks=2)) == lines(20, 21).split()
 
 
 def test_files_that_are_named_by_time_reach_every_rank(client, tmp_path):
@@ -270,6 +344,32 @@ def test_only_lines_of_text_are_events(client, tmp_path, caplog, encode):
     (tmp_path / "b.log").write_bytes(encode(lines(0, 1000)))
     assert events(read(client, tmp_path)) == [b"1", b"2"]
     assert caplog.text.count(f"leaves out {tmp_path / 'b.log'}, which is") == 1
+
+
+def test_a_loop_that_can_read_none_of_its_files_does_not_end_normally(client, tmp_path):
+    (tmp_path / "a.log.gz").write_bytes(gzip.compress(lines(0, 10)))
+    with pytest.raises(errors.FailedPrecondition, match=r"no file that it can read: .*a\.log\.gz is compressed"):
+        read(client, tmp_path)
+
+
+def test_a_position_records_whether_the_last_loop_followed_its_source(client):
+    """The alert for a missing worker depends on this, also if the last loop found no event."""
+    source = MemorySource(3)
+    with counter(client) as model:
+        push(model, next(batches := model.stream(source))).result()
+        batches.close()
+        assert model.position["follows"]
+        assert (train(model, source), "follows" in model.position) == ([], False)
+
+
+def test_a_position_holds_a_thousand_kafka_partitions(client):
+    offsets = dict.fromkeys(range(1000), 10**15)
+    marks = dict.fromkeys(offsets, (10**15, directory.digest(b"")))
+    progress = Progress(source="clicks", kind="Kafka", offsets=offsets, ends=offsets, starts=offsets, marks=marks)
+    with counter(client) as model:
+        for _ in range(2):
+            push(model, [], position=progress.as_position()).result()
+    assert counter(client).position == progress.as_position()
 
 
 @pytest.mark.parametrize(("more", "warns"), [(b"\n3\n", False), (b"22\n3\n", True)])

@@ -74,6 +74,11 @@ class File:
     """Whether the pattern selects the file."""
     marks: dict[int, Mark | None] = field(default_factory=dict)
 
+    @property
+    def changed_ns(self) -> int:
+        """When the file was last written or renamed."""
+        return self.stamp[-1]
+
     def mark_at(self, offset: int) -> Mark | None:
         """Return None if the file is shorter or has vanished. Raises OSError."""
         if offset > self.size:
@@ -154,7 +159,7 @@ def _end_of_lines(descriptor: int, end: int) -> int:
 
 def _problem(start: bytes) -> str:
     if _PACKED.match(start):
-        return "is compressed; decompress it"
+        return "is compressed; to read it, decompress it in another directory, and move the result here"
     if start.startswith(_TABULAR):
         return "is a Parquet, Avro or Arrow file; convert it to lines"
     if start.startswith(_WIDE):

@@ -1,8 +1,8 @@
 """Reads the files of one rank, and keeps that rank's ledger (S28 partitions).
 
-A name cannot decide which rank reads a file, because a rename would give the file to a second rank. The name only
-decides which rank claims it. That rank stores the claim in its ledger, then reads all ledgers, and withdraws if another
-rank has the file. Of two ranks that claim one file, at least one therefore sees the other before it has read anything.
+A name cannot decide which rank reads a file, because a rename would give the file to a second rank. The rank with the
+fewest files claims a new one. That rank stores the claim in its ledger, then reads all ledgers, and withdraws if
+another has it. Of two ranks that claim one file, at least one therefore sees the other before it has read anything.
 
 Only the open files are in the position. A file is closed once the ledger has its offset, so a batch costs the same
 however many files the directory has. docs/adr/0146-files-are-identified-by-their-contents.md has the alternatives.
@@ -15,11 +15,12 @@ import itertools
 import json
 import logging
 import os
-from collections.abc import Collection, Mapping
+from collections import Counter
+from collections.abc import Mapping
 from dataclasses import replace
 
 from paramserver.errors import Gone
-from paramserver.wire.known_files import FILES, KnownFile, Ledger, claimant, files_by_rank, partition_of
+from paramserver.wire.known_files import FILES, KnownFile, Ledger, claimants, files_by_rank, partition_of
 from paramserver.wire.offsets import Offsets, Partition, Progress, in_order, owner
 from paramserver.worker.api.streams import reader
 from paramserver.worker.api.streams.directory import File, mark_at
@@ -44,7 +45,7 @@ class FileReader(BatchReader):
     kind = FILES
 
     def __init__(self, source: FileSource, ledgers: Ledgers, *, size: int, skip_expired: bool, follow: bool) -> None:
-        self._files = Tracking(follow, self._claims_name)
+        self._files = Tracking(follow)
         super().__init__(source._tracked(self._files), self._has_claimed, size=size, skip_expired=skip_expired)
         self._ledgers = ledgers
         self._stored: Ledger | None = None
@@ -52,6 +53,8 @@ class FileReader(BatchReader):
         """The offsets in all positions, as of the last read of the ledgers."""
         self._recorded: Offsets = {}
         """The offsets in the other ranks' ledgers."""
+        self._loads = Counter[int]()
+        """The number of each other rank's files that have not vanished."""
         self._inherited = self._has_old_workers = False
         self._waiting: list[Partition] = []
         """The files with unread lines that are not open, in the order in which they will be."""
@@ -130,22 +133,26 @@ class FileReader(BatchReader):
     def _has_claimed(self, partition: Partition) -> bool:
         return partition in self._files.own
 
-    def _claims_name(self, name: str, files: int) -> bool:
-        ranks = self._ledgers.ranks
-        # A worker of 0.12.0 stores no claims, and reads the names that this rule gives it.
-        rank = owner(partition_of(name), ranks) if self._has_old_workers else claimant(name, files, ranks)
-        return rank == self._ledgers.rank
-
-    def _claimable(self, files: Collection[File]) -> list[File]:
-        count = len(self._files.survey.listing.selected)
-        return [one for one in files if self._files.end_of(one) and self._claims_name(one.name, count)]
+    def _share(self) -> list[File]:
+        """Return the new files that this rank should claim."""
+        survey, rank, ranks = self._files.survey, self._ledgers.rank, self._ledgers.ranks
+        # In this order, files that still grow get different ranks. A file that arrives later also cannot pass an
+        # older one to a rank whose loop has ended.
+        new = sorted(filter(self._files.end_of, survey.new), key=lambda one: one.changed_ns)
+        if self._has_old_workers:  # A worker of 0.12.0 stores no claims, and reads the names that this rule gives it.
+            return [one for one in new if owner(partition_of(one.name), ranks) == rank]
+        loads = [self._loads[other] for other in range(ranks)]
+        loads[rank] = sum(not one.ended for one in self._files.own.values())
+        chosen = claimants([one.name for one in new], loads, len(survey.listing.selected))
+        return [one for one, claimant in zip(new, chosen, strict=True) if claimant == rank]
 
     def _is_unsettled(self) -> bool:
         """Return whether the last listing differs from this rank's ledger, or depends on what another rank decides."""
         survey, others = self._files.survey, self._files.others
-        unread = [file for one, file in survey.found.items() if one in others and not others[one].offset]
-        if survey.cut or self._claimable([*survey.new, *unread]):
+        if survey.cut or any(map(self._files.end_of, survey.new)):
             return True
+        if not self._waiting and any(one in others and not others[one].offset for one in survey.found):
+            return True  # The other rank may still withdraw its claim.
         for known in self._files.surveyed:
             if (file := survey.found.get(known.partition)) is None:
                 if survey.is_missing(known) and not known.ended:
@@ -158,6 +165,12 @@ class FileReader(BatchReader):
         """Bring the ledger up to date with the directory."""
         await self._survey_again()
         self._follow_files()
+        while not await self._claim_share():
+            await self._survey_again()
+            self._follow_files()
+
+    async def _claim_share(self) -> bool:
+        """Store the ledger with this rank's share of the new files. Return False if it had to withdraw a claim."""
         claims = await run_in_thread(self._new_claims)
         self._files.own.update(claims)
         self._files.unconfirmed |= claims.keys()
@@ -167,6 +180,7 @@ class FileReader(BatchReader):
             await self._survey_again()
             self._follow_files()
             await self._store()  # Another rank may wait for a withdrawal.
+        return claims.keys() <= self._files.own.keys()
 
     async def _survey_again(self) -> None:
         if self._listing is not None:  # Its survey began with older ledgers.
@@ -179,11 +193,15 @@ class FileReader(BatchReader):
         stored, ledgers = await self._ledgers.read()
         rank, self._claimed, applied = self._ledgers.rank, stored.claimed, stored.applied
         files = files_by_rank(ledgers, self._claimed, self._ledgers.ranks)
-        own, others = files.pop(rank), {one: known for part in files for one, known in part.items()}
+        own, files[rank] = files[rank], {}
+        others = {one: known for part in files for one, known in part.items()}
+        holders = {one: other for other, part in enumerate(files) for one, known in part.items() if not known.ended}
+        self._loads = Counter(holders.values())  # A file that two ranks have just claimed counts once.
         self._recorded = {one: known.offset for one, known in others.items()}
         self._files.others = {one: known.after(applied) for one, known in others.items()}
         self._inherited = stored.has_old_positions or any(one.inherited for one in ledgers.values())
-        self._has_old_workers = self._inherited and len({rank, *ledgers}) < self._ledgers.ranks
+        # The last rank to be upgraded also takes its files by the old rule, because the other ranks have left them.
+        self._has_old_workers = self._inherited and len(ledgers) < self._ledgers.ranks
         return ledgers.get(rank), own, applied
 
     def _identify_by_name(self) -> None:
@@ -232,7 +250,7 @@ class FileReader(BatchReader):
 
     def _new_claims(self) -> dict[Partition, KnownFile]:
         survey, taken, claims = self._files.survey, {*self._files.own, *self._files.others}, {}
-        for file in self._claimable(survey.new):
+        for file in self._share():
             later = (f"{os.path.basename(file.name)}/{number}" for number in itertools.count(2))
             partition = next(one for one in itertools.chain([partition_of(file.name)], later) if one not in taken)
             if (mark := survey.mark_at(file, end := self._files.end_of(file))) is not None:

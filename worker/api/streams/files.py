@@ -9,7 +9,6 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, Self
@@ -30,8 +29,6 @@ class Tracking:
     """What the loop of one rank knows about the files. `FileReader` fills it, and the source adds what it sees."""
 
     follow: bool
-    claims_name: Callable[[str, int], bool]
-    """Whether this rank should claim a name, given the number of files."""
     own: dict[Partition, KnownFile] = field(default_factory=dict)
     others: dict[Partition, KnownFile] = field(default_factory=dict)
     unconfirmed: set[Partition] = field(default_factory=set)
@@ -94,7 +91,8 @@ class FileSource:
 
         Raises:
             Unavailable: The directory does not exist, or it or a file could not be read for `timeout` seconds.
-            FailedPrecondition: The permission to read them was denied.
+            FailedPrecondition: The permission to read them was denied, or a loop with `follow=False` finds only
+                files in other formats.
         """
         with self._listing:
             return self._by_name() if self._tracking is None else self._by_contents(self._tracking)
@@ -135,11 +133,12 @@ class FileSource:
         if any(survey.is_missing(one) and not one.ended for one in own):
             survey = Survey(self._list(), known, claims)  # A listing can miss a file that is being renamed.
         listing, names = survey.listing, {one.name for one in own if not one.ended}
-        unread = listing.failures.keys() & listing.selected
-        names.update(name for name in unread if tracking.claims_name(name, len(listing.selected)))
+        names |= (listing.failures.keys() & listing.selected) - {one.name for one in others if not one.ended}
         failures = {name: _unreadable(error) for name, error in listing.failures.items() if name in names}
         tracking.survey, tracking.surveyed, tracking.failing = survey, own, bool(failures)
         self._opening.only_failed(failures)
+        if not (tracking.follow or own or others or survey.new or failures):
+            _reject_other_formats(listing)
         files = (survey.found.get(one.partition) for one in own if tracking.follow)
         self._report(survey, [file for file in files if file is not None])
         # An earlier loop with `follow=False` may have read a last line without a newline.
@@ -247,6 +246,13 @@ def _without_rest(file: BinaryIO, start: int, lines: list[bytes]) -> list[bytes]
     message = "the line at offset %d of %s grew after a loop with follow=False had read it; its rest is left out"
     log.warning(message, start, file.name)
     return lines[1:]
+
+
+def _reject_other_formats(listing: Listing) -> None:
+    """Keep a loop that can read none of its files from ending normally."""
+    for file in listing.files.values():
+        if file.selected and file.problem:
+            raise FailedPrecondition(f"the stream has no file that it can read: {file.path} {file.problem}")
 
 
 def no_line_at(path: str, offset: int) -> Gone:
