@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from paramserver.numerics.optimizers import adagrad, adam, adamw, momentum, rmsprop, sgd
     from paramserver.numerics.tables.optimizers import ftrl, rowwise_adagrad
     from paramserver.numerics.types import Codec, GradientCodec
+    from paramserver.wire.job_reports import StepTimes
     from paramserver.worker.api.client.client import Client, connect
     from paramserver.worker.api.client.locks import Lock
     from paramserver.worker.api.link import Link
@@ -71,6 +72,7 @@ _HOMES = {
     "Published": "paramserver.worker.publish.publisher",
     "Publisher": "paramserver.worker.publish.publisher",
     "Pushed": "paramserver.worker.types.tensors",
+    "StepTimes": "paramserver.wire.job_reports",
     "Reduction": "paramserver.model.spec",
     "Source": "paramserver.worker.api.streams.source",
     "Spec": "paramserver.worker.types.spec",
@@ -141,6 +143,7 @@ __all__ = [
     "Reduction",
     "Source",
     "Spec",
+    "StepTimes",
     "Subscriber",
     "Table",
     "TableCopy",

@@ -67,6 +67,7 @@ def ask(
     *,
     blocks: bool = False,
     model: int = 0,
+    jobs: paramserver_pb2.JobsRequest | None = None,
     timeout_s: float = ASK_TIMEOUT_S,
     cluster: ClusterIdentity | None = None,
 ) -> Answer:
@@ -79,7 +80,7 @@ def ask(
         return UnreachableNode(address, hosts.dns_problem(address))
     with open_channel(address) as channel:
         stub: Any = paramserver_pb2_grpc.AdminStub(channel)
-        request = paramserver_pb2.StatusRequest(blocks=blocks, model=model)
+        request = paramserver_pb2.StatusRequest(blocks=blocks, model=model, jobs=jobs)
         metadata = cluster.metadata() if cluster else ()
         try:
             return read_node(stub.Status(request, timeout=timeout_s, metadata=metadata))
@@ -92,13 +93,14 @@ def ask_all(
     *,
     blocks: bool = False,
     model: int = 0,
+    jobs: paramserver_pb2.JobsRequest | None = None,
     timeout_s: float = ASK_TIMEOUT_S,
     cluster: ClusterIdentity | None = None,
 ) -> tuple[Answer, ...]:
     """Query the nodes concurrently, so that their timeouts overlap. Results are in the order of `addresses`."""
     if not addresses:
         return ()
-    one = partial(ask, blocks=blocks, model=model, timeout_s=timeout_s, cluster=cluster)
+    one = partial(ask, blocks=blocks, model=model, jobs=jobs, timeout_s=timeout_s, cluster=cluster)
     with ThreadPoolExecutor(min(len(addresses), ASK_AT_ONCE_MAX), "status") as pool:
         return tuple(pool.map(one, addresses))
 
@@ -146,7 +148,12 @@ def _with_members(addresses: Sequence[str], described: paramserver_pb2.ClusterDe
 
 
 def ask_cluster(
-    servers: Sequence[str], *, blocks: bool = False, model: int = 0, timeout_s: float = ASK_TIMEOUT_S
+    servers: Sequence[str],
+    *,
+    blocks: bool = False,
+    model: int = 0,
+    jobs: paramserver_pb2.JobsRequest | None = None,
+    timeout_s: float = ASK_TIMEOUT_S,
 ) -> tuple[Answer, ...]:
     """Return the status of every node in the cluster of `servers`.
 
@@ -156,7 +163,7 @@ def ask_cluster(
     described = cluster_of(servers, timeout_s=timeout_s)
     addresses = _with_members(servers, described)
     cluster = identity_of(described) if described is not None else None
-    answers = ask_all(addresses, blocks=blocks, model=model, timeout_s=timeout_s, cluster=cluster)
+    answers = ask_all(addresses, blocks=blocks, model=model, jobs=jobs, timeout_s=timeout_s, cluster=cluster)
     # A DNS name for the whole cluster leads to a node that also responds at its own address.
     distinct = {(one.node, one.node_uuid) if isinstance(one, NodeReport) else one.address: one for one in answers}
     return named(tuple(distinct.values()), timeout_s=timeout_s)

@@ -33,6 +33,7 @@ from paramserver.server.features import OWNERS
 from paramserver.server.hosting import HostedDirectory, Hosting, Peers
 from paramserver.server.lanes.listener import LaneListener
 from paramserver.server.observe.counters import Counters
+from paramserver.server.observe.job_board import JobBoard
 from paramserver.server.observe.load import Load
 from paramserver.server.peers.execute import Executor, InternalService
 from paramserver.server.peers.groups import Groups, propose
@@ -211,6 +212,7 @@ class Assembly:
             heal_after_s=options.heal_after_s,
             start_closed=options.start_closed,
         )
+        self.jobs = JobBoard(self.catalogue_leader, catalogue)
         self.busy = OverloadPolicy(limits)
         self._watchers = Quota(limits.watchers_max, "clients watch this node", limits, self.busy)
         puller = PullService(self.groups, self.shards, freshness, limits, self.busy)
@@ -257,6 +259,7 @@ class Assembly:
             load=self.load,
             leaders=self.shards.values,
             founding=self._founding,
+            jobs=self.jobs,
         )
 
     @property
@@ -291,6 +294,7 @@ class Assembly:
                 zone=me.zone,
                 members=lambda: self._network.members() if self._storage.directory.activated else {},
                 capacity=self._capacity,
+                jobs=self.jobs,
                 founding=lambda: self._storage.directory.founding,
                 name="" if charter is None else charter.identity.name,
                 token_digest=token_digest("") if charter is None else read_terms(charter.terms).token_digest,

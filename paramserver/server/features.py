@@ -42,8 +42,21 @@ ALL_PLANS = "plans of all models"
 """Hyperparameters and clipping in a model without parameter groups, and changes of the rate in a model with them."""
 LARGE_STATE = "large tracked state"
 """The keys of a large record's parts, which do not count toward a model's limit on keys."""
+SCALARS = "scalars"
+"""The command `AddScalars`. Until all nodes have it, the metadata group's leader keeps the curves in memory."""
 
-COMMAND_FEATURES = (RELEASE, OMITTED, BARRIER_JOBS, GUARDED_LOADS, OWNERS, FULL_TABLES, RUNS, ALL_PLANS, LARGE_STATE)
+COMMAND_FEATURES = (
+    RELEASE,
+    OMITTED,
+    BARRIER_JOBS,
+    GUARDED_LOADS,
+    OWNERS,
+    FULL_TABLES,
+    RUNS,
+    ALL_PLANS,
+    LARGE_STATE,
+    SCALARS,
+)
 """The features without arithmetic that this server always reports. `known_answers.py` names those with arithmetic."""
 NEVER_REQUIRED = frozenset({RELEASE, BARRIER_JOBS, STARTS_OPEN, OWNERS})
 """The features without which a node can still hold any replica."""

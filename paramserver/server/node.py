@@ -329,6 +329,7 @@ class Node:
             await asyncio.sleep(COMPARE_S)
             self._parts.load.sample(self._clock.now_ms() / 1000)
             self._contribution.sample()
+            self._parts.jobs.follow()
             self._usage.sample()
             self._fault_alarms.log_changes()
             self._incidents.record_changes(self._transport.connected, self._parts.board.leaderships)

@@ -242,6 +242,7 @@ class _BlockStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._En
     SUMMED: _BlockStatus.ValueType  # 8
     RELEASED: _BlockStatus.ValueType  # 9
     RESEND: _BlockStatus.ValueType  # 10
+    TIMES: _BlockStatus.ValueType  # 11
 
 class BlockStatus(_BlockStatus, metaclass=_BlockStatusEnumTypeWrapper): ...
 
@@ -256,6 +257,7 @@ WAIT: BlockStatus.ValueType  # 7
 SUMMED: BlockStatus.ValueType  # 8
 RELEASED: BlockStatus.ValueType  # 9
 RESEND: BlockStatus.ValueType  # 10
+TIMES: BlockStatus.ValueType  # 11
 global___BlockStatus = BlockStatus
 
 @typing.final
@@ -1572,6 +1574,7 @@ class RenewLeaseRequest(google.protobuf.message.Message):
     LEASE_EPOCH_FIELD_NUMBER: builtins.int
     INITIALIZATION_EPOCH_FIELD_NUMBER: builtins.int
     PIN_FIELD_NUMBER: builtins.int
+    REPORT_FIELD_NUMBER: builtins.int
     session: builtins.int
     secret: builtins.bytes
     model: builtins.int
@@ -1579,6 +1582,8 @@ class RenewLeaseRequest(google.protobuf.message.Message):
     lease_epoch: builtins.int
     initialization_epoch: builtins.int
     pin: builtins.int
+    @property
+    def report(self) -> global___WorkerReport: ...
     def __init__(
         self,
         *,
@@ -1589,8 +1594,10 @@ class RenewLeaseRequest(google.protobuf.message.Message):
         lease_epoch: builtins.int = ...,
         initialization_epoch: builtins.int = ...,
         pin: builtins.int = ...,
+        report: global___WorkerReport | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["initialization_epoch", b"initialization_epoch", "lease_epoch", b"lease_epoch", "model", b"model", "pin", b"pin", "rank", b"rank", "secret", b"secret", "session", b"session"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["report", b"report"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["initialization_epoch", b"initialization_epoch", "lease_epoch", b"lease_epoch", "model", b"model", "pin", b"pin", "rank", b"rank", "report", b"report", "secret", b"secret", "session", b"session"]) -> None: ...
 
 global___RenewLeaseRequest = RenewLeaseRequest
 
@@ -1624,12 +1631,15 @@ class ReleaseRankRequest(google.protobuf.message.Message):
     MODEL_FIELD_NUMBER: builtins.int
     RANK_FIELD_NUMBER: builtins.int
     LEASE_EPOCH_FIELD_NUMBER: builtins.int
+    REPORT_FIELD_NUMBER: builtins.int
     session: builtins.int
     sequence: builtins.int
     secret: builtins.bytes
     model: builtins.int
     rank: builtins.int
     lease_epoch: builtins.int
+    @property
+    def report(self) -> global___WorkerReport: ...
     def __init__(
         self,
         *,
@@ -1639,8 +1649,10 @@ class ReleaseRankRequest(google.protobuf.message.Message):
         model: builtins.int = ...,
         rank: builtins.int = ...,
         lease_epoch: builtins.int = ...,
+        report: global___WorkerReport | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["lease_epoch", b"lease_epoch", "model", b"model", "rank", b"rank", "secret", b"secret", "sequence", b"sequence", "session", b"session"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["report", b"report"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["lease_epoch", b"lease_epoch", "model", b"model", "rank", b"rank", "report", b"report", "secret", b"secret", "sequence", b"sequence", "session", b"session"]) -> None: ...
 
 global___ReleaseRankRequest = ReleaseRankRequest
 
@@ -1653,6 +1665,133 @@ class ReleaseRankResponse(google.protobuf.message.Message):
     ) -> None: ...
 
 global___ReleaseRankResponse = ReleaseRankResponse
+
+@typing.final
+class StepTimes(google.protobuf.message.Message):
+    """The parts of a step in seconds, as means over recent steps. They add up to the step."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    COMPUTING_FIELD_NUMBER: builtins.int
+    SENDING_FIELD_NUMBER: builtins.int
+    WAITING_FIELD_NUMBER: builtins.int
+    COMMITTING_FIELD_NUMBER: builtins.int
+    RECEIVING_FIELD_NUMBER: builtins.int
+    computing: builtins.float
+    sending: builtins.float
+    waiting: builtins.float
+    committing: builtins.float
+    receiving: builtins.float
+    def __init__(
+        self,
+        *,
+        computing: builtins.float = ...,
+        sending: builtins.float = ...,
+        waiting: builtins.float = ...,
+        committing: builtins.float = ...,
+        receiving: builtins.float = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["committing", b"committing", "computing", b"computing", "receiving", b"receiving", "sending", b"sending", "waiting", b"waiting"]) -> None: ...
+
+global___StepTimes = StepTimes
+
+@typing.final
+class ScalarPoint(google.protobuf.message.Message):
+    """The sum of `count` values of a scalar, of which the last belongs to `step`."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    STEP_FIELD_NUMBER: builtins.int
+    TOTAL_FIELD_NUMBER: builtins.int
+    COUNT_FIELD_NUMBER: builtins.int
+    step: builtins.int
+    total: builtins.float
+    count: builtins.int
+    def __init__(
+        self,
+        *,
+        step: builtins.int = ...,
+        total: builtins.float = ...,
+        count: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["count", b"count", "step", b"step", "total", b"total"]) -> None: ...
+
+global___ScalarPoint = ScalarPoint
+
+@typing.final
+class ScalarSeries(google.protobuf.message.Message):
+    """The points are in ascending order. `latest` is the value at the last step."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    POINTS_FIELD_NUMBER: builtins.int
+    LATEST_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    latest: builtins.float
+    @property
+    def points(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ScalarPoint]: ...
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        points: collections.abc.Iterable[global___ScalarPoint] | None = ...,
+        latest: builtins.float = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["latest", b"latest", "name", b"name", "points", b"points"]) -> None: ...
+
+global___ScalarSeries = ScalarSeries
+
+@typing.final
+class WorkerReport(google.protobuf.message.Message):
+    """The state of a rank, for monitoring. It is optional, and never affects training."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    HOST_FIELD_NUMBER: builtins.int
+    DEVICE_FIELD_NUMBER: builtins.int
+    RESTARTS_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    SINCE_PUSH_S_FIELD_NUMBER: builtins.int
+    BLOCKED_S_FIELD_NUMBER: builtins.int
+    TIMES_FIELD_NUMBER: builtins.int
+    SCALARS_FIELD_NUMBER: builtins.int
+    host: builtins.str
+    device: builtins.str
+    restarts: builtins.int
+    """How often the rank had been claimed before this worker claimed it."""
+    step: builtins.int
+    """The step that the rank computes or has pushed."""
+    since_push_s: builtins.float
+    """Absent before the first push."""
+    blocked_s: builtins.float
+    """The age of the step or gather that the rank waits for, if there is one."""
+    @property
+    def times(self) -> global___StepTimes: ...
+    @property
+    def scalars(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ScalarSeries]:
+        """The values since the last report."""
+
+    def __init__(
+        self,
+        *,
+        host: builtins.str = ...,
+        device: builtins.str = ...,
+        restarts: builtins.int = ...,
+        step: builtins.int = ...,
+        since_push_s: builtins.float | None = ...,
+        blocked_s: builtins.float | None = ...,
+        times: global___StepTimes | None = ...,
+        scalars: collections.abc.Iterable[global___ScalarSeries] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_blocked_s", b"_blocked_s", "_since_push_s", b"_since_push_s", "blocked_s", b"blocked_s", "since_push_s", b"since_push_s", "times", b"times"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_blocked_s", b"_blocked_s", "_since_push_s", b"_since_push_s", "blocked_s", b"blocked_s", "device", b"device", "host", b"host", "restarts", b"restarts", "scalars", b"scalars", "since_push_s", b"since_push_s", "step", b"step", "times", b"times"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_blocked_s", b"_blocked_s"]) -> typing.Literal["blocked_s"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_since_push_s", b"_since_push_s"]) -> typing.Literal["since_push_s"] | None: ...
+
+global___WorkerReport = WorkerReport
 
 @typing.final
 class ReadyRequest(google.protobuf.message.Message):
@@ -2425,6 +2564,7 @@ class PushHeader(google.protobuf.message.Message):
     BUNDLED_FIELD_NUMBER: builtins.int
     POSITION_FIELD_NUMBER: builtins.int
     FURTHER_FIELD_NUMBER: builtins.int
+    WANT_TIMES_FIELD_NUMBER: builtins.int
     block: builtins.int
     step: builtins.int
     kind: global___PushKind.ValueType
@@ -2455,6 +2595,8 @@ class PushHeader(google.protobuf.message.Message):
     """Asks a leader of 0.12.0 to log this block in one entry with the next frame's block. It needs `bundles`."""
     position: builtins.bytes
     """In ASP and SSP modes, the rank's record with the key "position", which is stored in the run's log entry."""
+    want_times: builtins.bool
+    """Requests a TIMES response before the step's last acknowledgment."""
     @property
     def hello(self) -> global___PushHello: ...
     @property
@@ -2488,9 +2630,10 @@ class PushHeader(google.protobuf.message.Message):
         bundled: builtins.bool = ...,
         position: builtins.bytes = ...,
         further: collections.abc.Iterable[global___FurtherPush] | None = ...,
+        want_times: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_base_version", b"_base_version", "_norm", b"_norm", "base_version", b"base_version", "hello", b"hello", "norm", b"norm"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_base_version", b"_base_version", "_norm", b"_norm", "absent", b"absent", "base_version", b"base_version", "block", b"block", "bundled", b"bundled", "codec", b"codec", "crc", b"crc", "further", b"further", "hello", b"hello", "hold", b"hold", "kind", b"kind", "lane", b"lane", "more", b"more", "norm", b"norm", "part", b"part", "plan", b"plan", "position", b"position", "scalars", b"scalars", "step", b"step", "view", b"view", "want_weights", b"want_weights"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_base_version", b"_base_version", "_norm", b"_norm", "absent", b"absent", "base_version", b"base_version", "block", b"block", "bundled", b"bundled", "codec", b"codec", "crc", b"crc", "further", b"further", "hello", b"hello", "hold", b"hold", "kind", b"kind", "lane", b"lane", "more", b"more", "norm", b"norm", "part", b"part", "plan", b"plan", "position", b"position", "scalars", b"scalars", "step", b"step", "view", b"view", "want_times", b"want_times", "want_weights", b"want_weights"]) -> None: ...
     @typing.overload
     def WhichOneof(self, oneof_group: typing.Literal["_base_version", b"_base_version"]) -> typing.Literal["base_version"] | None: ...
     @typing.overload
@@ -2624,7 +2767,8 @@ class BlockHeader(google.protobuf.message.Message):
     @property
     def scalars(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
         """The block's optimizer scalars, in a pull of a pinned version. In SUMMED for table rows, numbers whose exact sum is
-        the squared norm.
+        the squared norm. In TIMES, the stream's steps since the last TIMES, except for its first step, and the seconds that
+        they spent waiting for other ranks and committing.
         """
 
     @property
@@ -4503,10 +4647,13 @@ class StatusRequest(google.protobuf.message.Message):
     BRIEF_FIELD_NUMBER: builtins.int
     PICTURE_FIELD_NUMBER: builtins.int
     MODEL_FIELD_NUMBER: builtins.int
+    JOBS_FIELD_NUMBER: builtins.int
     blocks: builtins.bool
     brief: builtins.bool
     picture: builtins.bool
     model: builtins.int
+    @property
+    def jobs(self) -> global___JobsRequest: ...
     def __init__(
         self,
         *,
@@ -4514,10 +4661,233 @@ class StatusRequest(google.protobuf.message.Message):
         brief: builtins.bool = ...,
         picture: builtins.bool = ...,
         model: builtins.int = ...,
+        jobs: global___JobsRequest | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "brief", b"brief", "model", b"model", "picture", b"picture"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["jobs", b"jobs"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "brief", b"brief", "jobs", b"jobs", "model", b"model", "picture", b"picture"]) -> None: ...
 
 global___StatusRequest = StatusRequest
+
+@typing.final
+class JobsRequest(google.protobuf.message.Message):
+    """Requests the jobs, or only that of `StatusRequest.model`, each with its worst `ranks` ranks."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RANKS_FIELD_NUMBER: builtins.int
+    CURVES_FIELD_NUMBER: builtins.int
+    ranks: builtins.int
+    curves: builtins.bool
+    def __init__(
+        self,
+        *,
+        ranks: builtins.int = ...,
+        curves: builtins.bool = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["curves", b"curves", "ranks", b"ranks"]) -> None: ...
+
+global___JobsRequest = JobsRequest
+
+@typing.final
+class RankRow(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RANK_FIELD_NUMBER: builtins.int
+    STATE_FIELD_NUMBER: builtins.int
+    HOST_FIELD_NUMBER: builtins.int
+    DEVICE_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    SINCE_PUSH_S_FIELD_NUMBER: builtins.int
+    RESTARTS_FIELD_NUMBER: builtins.int
+    WAITED_S_FIELD_NUMBER: builtins.int
+    WAITED_SHARE_FIELD_NUMBER: builtins.int
+    TIMES_FIELD_NUMBER: builtins.int
+    rank: builtins.int
+    state: builtins.str
+    """"computing", "exchanging", "silent", "connected", "lost", "left" or "absent"."""
+    host: builtins.str
+    device: builtins.str
+    step: builtins.int
+    since_push_s: builtins.float
+    restarts: builtins.int
+    waited_s: builtins.float
+    """How long the other ranks have recently waited for this one per step."""
+    waited_share: builtins.float
+    """That time as a share of the step."""
+    @property
+    def times(self) -> global___StepTimes: ...
+    def __init__(
+        self,
+        *,
+        rank: builtins.int = ...,
+        state: builtins.str = ...,
+        host: builtins.str = ...,
+        device: builtins.str = ...,
+        step: builtins.int | None = ...,
+        since_push_s: builtins.float | None = ...,
+        restarts: builtins.int = ...,
+        waited_s: builtins.float = ...,
+        waited_share: builtins.float = ...,
+        times: global___StepTimes | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_since_push_s", b"_since_push_s", "_step", b"_step", "since_push_s", b"since_push_s", "step", b"step", "times", b"times"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_since_push_s", b"_since_push_s", "_step", b"_step", "device", b"device", "host", b"host", "rank", b"rank", "restarts", b"restarts", "since_push_s", b"since_push_s", "state", b"state", "step", b"step", "times", b"times", "waited_s", b"waited_s", "waited_share", b"waited_share"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_since_push_s", b"_since_push_s"]) -> typing.Literal["since_push_s"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_step", b"_step"]) -> typing.Literal["step"] | None: ...
+
+global___RankRow = RankRow
+
+@typing.final
+class CurvePoint(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    STEP_FIELD_NUMBER: builtins.int
+    VALUE_FIELD_NUMBER: builtins.int
+    step: builtins.int
+    value: builtins.float
+    def __init__(
+        self,
+        *,
+        step: builtins.int = ...,
+        value: builtins.float = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["step", b"step", "value", b"value"]) -> None: ...
+
+global___CurvePoint = CurvePoint
+
+@typing.final
+class Scalar(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    VALUE_FIELD_NUMBER: builtins.int
+    CURVE_FIELD_NUMBER: builtins.int
+    name: builtins.str
+    step: builtins.int
+    value: builtins.float
+    @property
+    def curve(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___CurvePoint]: ...
+    def __init__(
+        self,
+        *,
+        name: builtins.str = ...,
+        step: builtins.int = ...,
+        value: builtins.float = ...,
+        curve: collections.abc.Iterable[global___CurvePoint] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["curve", b"curve", "name", b"name", "step", b"step", "value", b"value"]) -> None: ...
+
+global___Scalar = Scalar
+
+@typing.final
+class JobEvent(google.protobuf.message.Message):
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    AGO_S_FIELD_NUMBER: builtins.int
+    TEXT_FIELD_NUMBER: builtins.int
+    ago_s: builtins.float
+    text: builtins.str
+    def __init__(
+        self,
+        *,
+        ago_s: builtins.float = ...,
+        text: builtins.str = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["ago_s", b"ago_s", "text", b"text"]) -> None: ...
+
+global___JobEvent = JobEvent
+
+@typing.final
+class JobReport(google.protobuf.message.Message):
+    """The workers of one model, according to their reports."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MODEL_FIELD_NUMBER: builtins.int
+    NAME_FIELD_NUMBER: builtins.int
+    MODE_FIELD_NUMBER: builtins.int
+    STEP_FIELD_NUMBER: builtins.int
+    STEPS_PER_S_FIELD_NUMBER: builtins.int
+    WORKERS_FIELD_NUMBER: builtins.int
+    RANK_COUNT_FIELD_NUMBER: builtins.int
+    SILENT_FIELD_NUMBER: builtins.int
+    LOST_FIELD_NUMBER: builtins.int
+    TIMES_FIELD_NUMBER: builtins.int
+    QUICK_TIMES_FIELD_NUMBER: builtins.int
+    WAITED_MEDIAN_S_FIELD_NUMBER: builtins.int
+    STUCK_S_FIELD_NUMBER: builtins.int
+    IDLE_S_FIELD_NUMBER: builtins.int
+    RANKS_FIELD_NUMBER: builtins.int
+    SCALARS_FIELD_NUMBER: builtins.int
+    EVENTS_FIELD_NUMBER: builtins.int
+    model: builtins.int
+    name: builtins.str
+    mode: builtins.str
+    step: builtins.int
+    """The highest step of any rank."""
+    steps_per_s: builtins.float
+    """The mean over the ranks."""
+    workers: builtins.int
+    """The number of held ranks."""
+    rank_count: builtins.int
+    silent: builtins.int
+    """The number of ranks in this state, as is `lost`."""
+    lost: builtins.int
+    waited_median_s: builtins.float
+    stuck_s: builtins.float
+    """How long a rank has waited for its step, if that is unusually long. Otherwise 0."""
+    idle_s: builtins.float
+    """The time since any rank pushed, if that is unusually long. Otherwise 0."""
+    @property
+    def times(self) -> global___StepTimes:
+        """The mean over the ranks."""
+
+    @property
+    def quick_times(self) -> global___StepTimes:
+        """The times of a quick rank, with which the others are compared."""
+
+    @property
+    def ranks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RankRow]:
+        """The worst ranks first."""
+
+    @property
+    def scalars(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Scalar]: ...
+    @property
+    def events(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___JobEvent]:
+        """The newest first."""
+
+    def __init__(
+        self,
+        *,
+        model: builtins.int = ...,
+        name: builtins.str = ...,
+        mode: builtins.str = ...,
+        step: builtins.int | None = ...,
+        steps_per_s: builtins.float | None = ...,
+        workers: builtins.int = ...,
+        rank_count: builtins.int = ...,
+        silent: builtins.int = ...,
+        lost: builtins.int = ...,
+        times: global___StepTimes | None = ...,
+        quick_times: global___StepTimes | None = ...,
+        waited_median_s: builtins.float = ...,
+        stuck_s: builtins.float = ...,
+        idle_s: builtins.float = ...,
+        ranks: collections.abc.Iterable[global___RankRow] | None = ...,
+        scalars: collections.abc.Iterable[global___Scalar] | None = ...,
+        events: collections.abc.Iterable[global___JobEvent] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["_step", b"_step", "_steps_per_s", b"_steps_per_s", "quick_times", b"quick_times", "step", b"step", "steps_per_s", b"steps_per_s", "times", b"times"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["_step", b"_step", "_steps_per_s", b"_steps_per_s", "events", b"events", "idle_s", b"idle_s", "lost", b"lost", "mode", b"mode", "model", b"model", "name", b"name", "quick_times", b"quick_times", "rank_count", b"rank_count", "ranks", b"ranks", "scalars", b"scalars", "silent", b"silent", "step", b"step", "steps_per_s", b"steps_per_s", "stuck_s", b"stuck_s", "times", b"times", "waited_median_s", b"waited_median_s", "workers", b"workers"]) -> None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_step", b"_step"]) -> typing.Literal["step"] | None: ...
+    @typing.overload
+    def WhichOneof(self, oneof_group: typing.Literal["_steps_per_s", b"_steps_per_s"]) -> typing.Literal["steps_per_s"] | None: ...
+
+global___JobReport = JobReport
 
 @typing.final
 class BlockState(google.protobuf.message.Message):
@@ -5080,6 +5450,7 @@ class NodeStatus(google.protobuf.message.Message):
     FOUNDING_FIELD_NUMBER: builtins.int
     SUSPENDED_FIELD_NUMBER: builtins.int
     READS_FIELD_NUMBER: builtins.int
+    JOBS_FIELD_NUMBER: builtins.int
     node: builtins.int
     address: builtins.str
     cluster: builtins.bytes
@@ -5146,6 +5517,10 @@ class NodeStatus(google.protobuf.message.Message):
 
     @property
     def reads(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RecentReads]: ...
+    @property
+    def jobs(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___JobReport]:
+        """Reported on request by the leader of group 0."""
+
     def __init__(
         self,
         *,
@@ -5180,9 +5555,10 @@ class NodeStatus(google.protobuf.message.Message):
         founding: global___Founding | None = ...,
         suspended: collections.abc.Iterable[builtins.int] | None = ...,
         reads: collections.abc.Iterable[global___RecentReads] | None = ...,
+        jobs: collections.abc.Iterable[global___JobReport] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["founding", b"founding", "pace", b"pace"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "awaited", b"awaited", "can_rebalance", b"can_rebalance", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "founding", b"founding", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "kernels", b"kernels", "machine", b"machine", "memory_capacity", b"memory_capacity", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "pace", b"pace", "progress", b"progress", "protocol", b"protocol", "reads", b"reads", "recovered_bytes", b"recovered_bytes", "state", b"state", "suspended", b"suspended", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "awaited", b"awaited", "can_rebalance", b"can_rebalance", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "founding", b"founding", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "jobs", b"jobs", "kernels", b"kernels", "machine", b"machine", "memory_capacity", b"memory_capacity", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "pace", b"pace", "progress", b"progress", "protocol", b"protocol", "reads", b"reads", "recovered_bytes", b"recovered_bytes", "state", b"state", "suspended", b"suspended", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
 
 global___NodeStatus = NodeStatus
 
@@ -7142,6 +7518,29 @@ class LoadModelWish(google.protobuf.message.Message):
 global___LoadModelWish = LoadModelWish
 
 @typing.final
+class AddScalars(google.protobuf.message.Message):
+    """Adds points to the curves of a model's scalars. In a snapshot, it has the entire curves. `run` is the model's `origin`,
+    or else its ID.
+    """
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    RUN_FIELD_NUMBER: builtins.int
+    SCALARS_FIELD_NUMBER: builtins.int
+    run: builtins.int
+    @property
+    def scalars(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ScalarSeries]: ...
+    def __init__(
+        self,
+        *,
+        run: builtins.int = ...,
+        scalars: collections.abc.Iterable[global___ScalarSeries] | None = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["run", b"run", "scalars", b"scalars"]) -> None: ...
+
+global___AddScalars = AddScalars
+
+@typing.final
 class CatalogueCommand(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -7185,6 +7584,7 @@ class CatalogueCommand(google.protobuf.message.Message):
     RAISE_LOCK_TOKEN_FIELD_NUMBER: builtins.int
     PASS_BARRIER_FIELD_NUMBER: builtins.int
     REVISE_TABLES_FIELD_NUMBER: builtins.int
+    ADD_SCALARS_FIELD_NUMBER: builtins.int
     PLACEMENT_RULE_FIELD_NUMBER: builtins.int
     PLACEMENT_GROUPS_FIELD_NUMBER: builtins.int
     session: builtins.int
@@ -7269,6 +7669,8 @@ class CatalogueCommand(google.protobuf.message.Message):
     @property
     def revise_tables(self) -> global___ReviseTables: ...
     @property
+    def add_scalars(self) -> global___AddScalars: ...
+    @property
     def placement_groups(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """The data groups that the model of create_model or load_model uses. If this is empty, it may use all."""
 
@@ -7315,12 +7717,13 @@ class CatalogueCommand(google.protobuf.message.Message):
         raise_lock_token: global___RaiseLockToken | None = ...,
         pass_barrier: global___PassBarrier | None = ...,
         revise_tables: global___ReviseTables | None = ...,
+        add_scalars: global___AddScalars | None = ...,
         placement_rule: builtins.int = ...,
         placement_groups: collections.abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "record_absences", b"record_absences", "record_facts", b"record_facts", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "placement_groups", b"placement_groups", "placement_rule", b"placement_rule", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "record_absences", b"record_absences", "record_facts", b"record_facts", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "secret_digest", b"secret_digest", "sequence", b"sequence", "session", b"session", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["register_node", "open_session", "create_model", "shard_created", "claim_initialization", "model_opened", "claim_rank", "release_rank", "expire_lease", "reshape", "move_advanced", "move_ended", "leftover_deleted", "node_removed", "change_rate", "rate_advanced", "pin", "pin_advanced", "release_pin", "delete_model", "shard_deleted", "load_model", "publish", "roll_back", "set_roster", "create_token", "revoke_token", "restore_history", "take_cut", "open_cluster", "record_facts", "record_absences", "acquire_lock", "end_claim", "raise_lock_token", "pass_barrier", "revise_tables"] | None: ...
+    def HasField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "add_scalars", b"add_scalars", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "record_absences", b"record_absences", "record_facts", b"record_facts", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "add_scalars", b"add_scalars", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "placement_groups", b"placement_groups", "placement_rule", b"placement_rule", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "record_absences", b"record_absences", "record_facts", b"record_facts", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "secret_digest", b"secret_digest", "sequence", b"sequence", "session", b"session", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["register_node", "open_session", "create_model", "shard_created", "claim_initialization", "model_opened", "claim_rank", "release_rank", "expire_lease", "reshape", "move_advanced", "move_ended", "leftover_deleted", "node_removed", "change_rate", "rate_advanced", "pin", "pin_advanced", "release_pin", "delete_model", "shard_deleted", "load_model", "publish", "roll_back", "set_roster", "create_token", "revoke_token", "restore_history", "take_cut", "open_cluster", "record_facts", "record_absences", "acquire_lock", "end_claim", "raise_lock_token", "pass_barrier", "revise_tables", "add_scalars"] | None: ...
 
 global___CatalogueCommand = CatalogueCommand
 
@@ -7741,6 +8144,7 @@ class CatalogueRecord(google.protobuf.message.Message):
     TOKEN_FIELD_NUMBER: builtins.int
     CLAIM_FIELD_NUMBER: builtins.int
     BARRIER_FIELD_NUMBER: builtins.int
+    SCALARS_FIELD_NUMBER: builtins.int
     @property
     def header(self) -> global___CatalogueHeader: ...
     @property
@@ -7771,6 +8175,10 @@ class CatalogueRecord(google.protobuf.message.Message):
     def barrier(self) -> global___PassBarrier:
         """Barriers are stored least recently passed first."""
 
+    @property
+    def scalars(self) -> global___AddScalars:
+        """Runs are stored least recently changed first."""
+
     def __init__(
         self,
         *,
@@ -7786,9 +8194,10 @@ class CatalogueRecord(google.protobuf.message.Message):
         token: global___AccessToken | None = ...,
         claim: global___ClaimRecord | None = ...,
         barrier: global___PassBarrier | None = ...,
+        scalars: global___AddScalars | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["barrier", b"barrier", "claim", b"claim", "header", b"header", "kind", b"kind", "leaving", b"leaving", "leftover", b"leftover", "members", b"members", "model", b"model", "move", b"move", "next_replica", b"next_replica", "node", b"node", "session", b"session", "token", b"token"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["barrier", b"barrier", "claim", b"claim", "header", b"header", "kind", b"kind", "leaving", b"leaving", "leftover", b"leftover", "members", b"members", "model", b"model", "move", b"move", "next_replica", b"next_replica", "node", b"node", "session", b"session", "token", b"token"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["header", "node", "session", "model", "move", "leftover", "next_replica", "members", "leaving", "token", "claim", "barrier"] | None: ...
+    def HasField(self, field_name: typing.Literal["barrier", b"barrier", "claim", b"claim", "header", b"header", "kind", b"kind", "leaving", b"leaving", "leftover", b"leftover", "members", b"members", "model", b"model", "move", b"move", "next_replica", b"next_replica", "node", b"node", "scalars", b"scalars", "session", b"session", "token", b"token"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["barrier", b"barrier", "claim", b"claim", "header", b"header", "kind", b"kind", "leaving", b"leaving", "leftover", b"leftover", "members", b"members", "model", b"model", "move", b"move", "next_replica", b"next_replica", "node", b"node", "scalars", b"scalars", "session", b"session", "token", b"token"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["header", "node", "session", "model", "move", "leftover", "next_replica", "members", "leaving", "token", "claim", "barrier", "scalars"] | None: ...
 
 global___CatalogueRecord = CatalogueRecord

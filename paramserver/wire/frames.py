@@ -93,6 +93,8 @@ class BlockStatus(IntEnum):
     """The leader dropped frames of this stream because the view (the assignment of ranks to workers) changed. It
     ignores further frames until it receives REWIND.
     """
+    TIMES = 11
+    """The response to `want_times`. Its `scalars` are the number of steps, and their waiting and committing seconds."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -56,7 +56,7 @@ _SMALL_BYTES = 64 << 10
 """A payload of this size is within the limit of every codec."""
 
 # Most frames leave most fields empty, and setting a field costs much more than testing it.
-_OF_RUN = ("plan", "hold", "view", "more", "position", "part", "bundled")
+_OF_RUN = ("plan", "hold", "view", "more", "position", "part", "want_times", "bundled")
 _OF_REPLY = ("identical", "divisor", "runs", "bundles", "holds", "returns_sums")
 _LISTS_OF_REPLY = ("clocks", "warnings", "scalars")
 _of_run, _of_reply, _lists_of_reply = attrgetter(*_OF_RUN), attrgetter(*_OF_REPLY), attrgetter(*_LISTS_OF_REPLY)
@@ -106,6 +106,8 @@ class Run:
     """For initial values from a checkpoint, 0 selects the weights and n selects the optimizer's n-th array."""
     scalars: tuple[float, ...] = ()
     """The block's optimizer scalars, which are sent with part 0 of initial values from a checkpoint."""
+    want_times: bool = False
+    """Whether the leader sends TIMES before it acknowledges the step's last block."""
     bundled: bool = False
     """Only a frame to or from the previous release has this field (`previous_release.py`)."""
 
@@ -158,7 +160,7 @@ class Reply:
     divisor: int = 0
     """In SUMMED with `Hello.want_sums`, the number by which the sums are divided to get the mean gradient."""
     scalars: tuple[float, ...] = ()
-    """In SUMMED for table rows, numbers that add up exactly to the squared norm of their mean gradient."""
+    """In SUMMED for table rows, numbers that add up exactly to the squared norm of their mean gradient. See TIMES."""
     learning_rate: float | None = None
     """With `Hello.want_sums`, the learning rate that `set_learning_rate` assigned to the step."""
     runs: bool = False
@@ -241,6 +243,7 @@ def _run(header: Any, payload_bytes: int) -> tuple[Run, list[int]]:
         more=header.more,
         part=header.part,
         scalars=tuple(scalars) if scalars else (),
+        want_times=header.want_times,
         bundled=header.bundled,
     )
     return run, sizes

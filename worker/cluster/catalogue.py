@@ -27,7 +27,8 @@ from paramserver.model.spec import ModelSpec
 from paramserver.model.table_limits import dropping_of, grown, limits_of, with_limits_of
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.block_runs import Runs, blocks_in, runs_of, shard_blocks
-from paramserver.wire.messages import read
+from paramserver.wire.job_reports import WorkerReport
+from paramserver.wire.messages import fill, read
 from paramserver.wire.protos import RankView, check_spec_size, spec_from_proto, spec_to_proto, view_from_proto
 from paramserver.worker.cluster.any_replica import unconfirmed_description
 from paramserver.worker.cluster.discovery import Cluster
@@ -450,8 +451,12 @@ class Catalogue:
         answer = await self._of(model, self._command(Method.CLAIM_RANK, request))
         return read(RankGrant, answer)
 
-    async def release_rank(self, model: Description, rank: int, lease_epoch: int) -> None:
+    async def release_rank(
+        self, model: Description, rank: int, lease_epoch: int, report: WorkerReport | None = None
+    ) -> None:
         request = pb.ReleaseRankRequest(model=model.model, rank=rank, lease_epoch=lease_epoch)
+        if report is not None:
+            fill(request.report, report)
         await self._command(Method.RELEASE_RANK, request)
 
     async def ready(
@@ -575,7 +580,14 @@ class Catalogue:
                 return found
 
     async def renew(
-        self, model: Description, *, rank: int = 0, lease_epoch: int = 0, initialization_epoch: int = 0, pin: int = 0
+        self,
+        model: Description,
+        *,
+        rank: int = 0,
+        lease_epoch: int = 0,
+        initialization_epoch: int = 0,
+        pin: int = 0,
+        report: WorkerReport | None = None,
     ) -> tuple[int, RankView]:
         """Renew a lease, and return its duration in milliseconds and the model's current view (its rank holders).
 
@@ -590,6 +602,8 @@ class Catalogue:
             initialization_epoch=initialization_epoch,
             pin=pin,
         )
+        if report is not None:
+            fill(request.report, report)
         answer = await self._of(model, self._call(Method.RENEW_LEASE, request))
         return answer.lease_ms, view_from_proto(answer.view)
 

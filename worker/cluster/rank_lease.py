@@ -19,6 +19,7 @@ import contextlib
 import os
 import weakref
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
 from typing import TypeVar
 
 from paramserver.errors import (
@@ -28,6 +29,7 @@ from paramserver.errors import (
     RankTaken,
     ResourceExhausted,
 )
+from paramserver.wire.job_reports import WorkerReport
 from paramserver.worker.cluster.catalogue import Catalogue, Description, RankGrant
 from paramserver.worker.transport.retry import JITTER, Backoff, BackoffOptions
 
@@ -121,6 +123,11 @@ class RankLease:
         """The highest version of any block at that time."""
         self._exclusive = model.spec.mode.asynchronous
         self._had_successor = False
+        self._restarts = 0
+        self.reporting: Callable[[int], AbstractContextManager[WorkerReport | None]] = lambda _: (
+            contextlib.nullcontext()
+        )
+        """Given the rank's restarts, provides the report for a renewal or the release, which runs in its block."""
         self._claiming = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
 
@@ -192,6 +199,8 @@ class RankLease:
     async def _claim(self) -> int:
         grant = await self._catalogue.claim_rank(self._model, self.rank)
         self._note_epoch(grant.lease_epoch - 1)  # Each claim adds one to the epoch.
+        if self._grant is None:
+            self._restarts = grant.lease_epoch - 1
         self._grant = grant
         self._view = max(self._view, grant.view.number)
         self.step, self.highest_version = grant.lowest_version, grant.highest_version
@@ -221,7 +230,8 @@ class RankLease:
     async def release(self) -> None:
         """Release the rank, so that another worker can claim it immediately."""
         if self._grant is not None:
-            await self._catalogue.release_rank(self._model, self.rank, self._grant.lease_epoch)
+            with self.reporting(self._restarts) as report:
+                await self._catalogue.release_rank(self._model, self.rank, self._grant.lease_epoch, report)
 
     async def _keep(self) -> None:
         backoff = Backoff(BACKOFF)
@@ -231,7 +241,10 @@ class RankLease:
                 await asyncio.sleep(min(max(lease_ms, 100) / RENEWALS_A_LEASE, RENEW_MS_MAX) / 1000)
                 epoch = self.lease_epoch
                 try:
-                    _, view = await self._catalogue.renew(self._model, rank=self.rank, lease_epoch=epoch)
+                    with self.reporting(self._restarts) as report:
+                        _, view = await self._catalogue.renew(
+                            self._model, rank=self.rank, lease_epoch=epoch, report=report
+                        )
                 except (RankTaken, NotFound):
                     raise
                 except FailedPrecondition:

@@ -49,6 +49,7 @@ from paramserver.worker.push.deadlines import Deadlines
 from paramserver.worker.push.error_feedback import ErrorFeedback
 from paramserver.worker.push.local_update import LocalCopy, ReturnedSum
 from paramserver.worker.push.loop_ends import LoopEnds
+from paramserver.worker.push.meter import StepMeter
 from paramserver.worker.push.missing_weights import MissingWeights
 from paramserver.worker.push.positions import Positions
 from paramserver.worker.push.rank_streams import RankStreams
@@ -110,6 +111,7 @@ class Engine:
         """Whether all ranks sent the same gradient in the last finished step."""
         self.flight: StepInFlight | None = None
         """The step that began last."""
+        self.meter = StepMeter()
         self._lease: RankLease | None = None
         self._positions: Positions | None = None
         self._failure: ParameterServerError | None = None
@@ -189,6 +191,8 @@ class Engine:
     def _hold(self, lease: RankLease) -> None:
         """Become able to push under this lease, on the event loop."""
         self._lease, self._loop = lease, asyncio.get_running_loop()
+        self.meter.now_s = self._loop.time
+        lease.reporting = lambda restarts: self.meter.reporting(self.step, restarts)
         self.deadlines = Deadlines(self.awaited, self.streams.wake, lambda: self.why())
 
     async def _first_step(self, lease: RankLease) -> tuple[int, bool]:
@@ -266,6 +270,7 @@ class Engine:
             self.layout, step, kind, gradient, control, self.codec, self._feedback, empty, ready
         )
         shards = self._shard_pushes(contributions, Arrivals(self.layout, weights, codec, control.selection, local))
+        self.meter.begin(shards.values(), is_final=ready is None)
         flight = StepInFlight(contributions, tensors, shards, local)
         try:
             self._launch(flight, here=self._is_small and ready is None)
@@ -396,7 +401,9 @@ class Engine:
             raise FailedPrecondition("no step returns its sums", "open the model with local_update=True")
         flight.local.when_returned = partial(self._loop.call_soon_threadsafe, returned.set)
         if not flight.local.has_returned:
+            self.meter.submit()
             await self.with_peers(first_of(returned.wait(), self._until_over(flight)))
+            self.meter.resume_computing()
         self.check()
         return flight.local.sums()
 
@@ -465,6 +472,7 @@ class Engine:
             if not flight.is_over:
                 if error is None:
                     self._record(flight)
+                    self.meter.finish(flight.step)
                     if flight.control.position is not None:
                         self.positions.finish(flight.step)
                 flight.error, flight.is_over = error, True

@@ -20,6 +20,7 @@ from paramserver.wire.frames import BlockStatus
 from paramserver.wire.runs import RUN_BLOCKS_MAX, RUN_BYTES_MAX, Contribution, Reply, Run, release
 from paramserver.worker.push.arrivals import Arrivals
 from paramserver.worker.push.contributions import Contributions
+from paramserver.worker.push.shard_times import ShardTimes
 
 ACKNOWLEDGING = (BlockStatus.APPLIED, BlockStatus.DUPLICATE)
 
@@ -53,6 +54,8 @@ class ShardPush:
     position = b""
     """The record of the step's position, if it is not stored yet and is sent with the run."""
     store_position: Callable[[], None]
+    times: ShardTimes | None = None
+    """Set if this step asks the leader for its times."""
 
     def __init__(self, blocks: ShardBlocks, contributions: Contributions, arrivals: Arrivals) -> None:
         self.blocks, self._contributions, self._arrivals = blocks, contributions, arrivals
@@ -106,6 +109,7 @@ class ShardPush:
             base_version=None if numbers[first] else self.base_version,
             position=self.position,
             more=more,
+            want_times=self.times is not None,
         )
         return run, numbers[first : first + len(blocks)], cursor
 
@@ -125,6 +129,8 @@ class ShardPush:
     # --- replies
 
     def place_payloads(self, reply: Reply, sizes: Sequence[int]) -> None:
+        if self.times is not None:
+            self.times.begin_reply()
         if reply.status in ACKNOWLEDGING:
             for block, arrived, size in zip(self._numbers_of(reply), reply.blocks, sizes, strict=True):
                 if size and block in self.unacknowledged:
@@ -138,6 +144,10 @@ class ShardPush:
             StepPassed: The servers have already applied a later step.
             ProtocolError: A correct server would not send this reply.
         """
+        if self.times is not None:
+            self.times.end_reply(reply)
+        if reply.status is BlockStatus.TIMES:
+            return
         source, arrivals, numbers = self._contributions, self._arrivals, self._numbers_of(reply)
         if reply.status is BlockStatus.SUMMED:
             for block, summed in zip(numbers, reply.blocks, strict=True):

@@ -28,6 +28,7 @@ from paramserver.server.catalogue.placement.records import (
     PlacementCommand,
     Reshape,
 )
+from paramserver.server.catalogue.ranks.curves import AddScalars
 from paramserver.server.catalogue.state import (
     AccessToken,
     Member,
@@ -357,6 +358,7 @@ Command: TypeAlias = (
     | RestoreHistory
     | TakeCut
     | ReviseTables
+    | AddScalars
     | PlacementCommand
     | AccessToken
     | RevokeToken
@@ -416,6 +418,7 @@ _PLAIN: dict[str, type[Any]] = {
     "raise_lock_token": RaiseLockToken,
     "pass_barrier": PassBarrier,
     "revise_tables": ReviseTables,
+    "add_scalars": AddScalars,
     "reshape": Reshape,
     "set_roster": SetRoster,
     "restore_history": RestoreHistory,

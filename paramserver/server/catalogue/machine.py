@@ -74,6 +74,7 @@ from paramserver.server.catalogue.placement.records import (
     reshape,
 )
 from paramserver.server.catalogue.publishing import versions
+from paramserver.server.catalogue.ranks import curves
 from paramserver.server.catalogue.rounds import rosters
 from paramserver.server.catalogue.sessions import CommandResult, SessionRecord, Sessions, refusal
 from paramserver.server.catalogue.state import (
@@ -119,6 +120,7 @@ class CatalogueMachine:
         """The deleted models that some data groups have not dropped yet. Like `models`, it is replaced on change."""
         self.placement = Placement()
         self.locks = locks.Locks()
+        self.curves: curves.Curves = {}
         self.closed = False
         """Whether workers must wait for a restore (`backups/opening.py`)."""
 
@@ -132,6 +134,7 @@ class CatalogueMachine:
         self.leaving = {}
         self.placement = Placement()
         self.locks = locks.Locks()
+        self.curves = {}
         self.closed = False
 
     # --- reading, from any thread
@@ -187,6 +190,7 @@ class CatalogueMachine:
             leaving=list(self.leaving.values()),
             locks=self.locks,
             closed=self.closed,
+            curves=self.curves,
         )
 
     def restore(self, chunks: Iterator[memoryview]) -> None:
@@ -201,6 +205,7 @@ class CatalogueMachine:
         self._specs_bytes = sum(_spec_bytes(model) for model in contents.models)
         self.placement = contents.placement
         self.locks = contents.locks
+        self.curves = contents.curves
         self.models = {model.model: model for model in contents.models}
         self.leaving = {gone.model: gone for gone in contents.leaving}
         self._held = sharding.loads(self._data_groups, contents.models)
@@ -212,9 +217,8 @@ class CatalogueMachine:
         return sharding.place(rule, spec, self._next_model, self._held, groups)
 
     def size_bytes(self) -> int:
-        return (
-            self._specs_bytes + SESSION_BYTES * len(self._sessions) + 256 * len(self.models) + self.locks.size_bytes()
-        )
+        records = SESSION_BYTES * len(self._sessions) + 256 * len(self.models)
+        return self._specs_bytes + records + self.locks.size_bytes() + curves.size_bytes(self.curves)
 
     # --- deduplication
 
@@ -270,6 +274,9 @@ class CatalogueMachine:
                 return self._cut(command)
             case ReviseTables():
                 return self._grow(command)
+            case curves.AddScalars():
+                self.curves = curves.added(self.curves, command, self.models.values())
+                return CommandResult(ok=True)
             case locks.EndClaim() | locks.RaiseLockToken() | locks.PassBarrier():
                 self.locks = locks.change(self.locks, command)
                 return CommandResult(ok=True)
@@ -397,6 +404,7 @@ class CatalogueMachine:
         answer = table.delete(model, command, session)
         if answer.ok:
             self._remove(model)
+            self.curves = curves.of_existing(self.curves, self.models.values())
         return answer
 
     def _remove(self, model: ModelRecord) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import field
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, Payload
@@ -17,6 +18,7 @@ from paramserver.server.catalogue import protos
 from paramserver.server.catalogue.locks.records import Locks, PassBarrier, QueueEntry
 from paramserver.server.catalogue.placement.facts import Absences, ClusterFacts
 from paramserver.server.catalogue.placement.records import GroupMembers, Leftover, Move, Placement
+from paramserver.server.catalogue.ranks.curves import AddScalars, Curves
 from paramserver.server.catalogue.sessions import CommandResult, SessionRecord
 from paramserver.server.catalogue.state import (
     AccessToken,
@@ -33,8 +35,10 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire import messages
 from paramserver.wire.protos import spec_from_proto
 
-FORMAT = 7
-READABLE = (1, 2, 3, 4, 5, 6, 7)
+FORMAT = 8
+FORMAT_WITHOUT_CURVES = 7
+"""The previous release reads this format, so a snapshot keeps it while no model has scalars."""
+READABLE = (1, 2, 3, 4, 5, 6, 7, 8)
 """The formats that this release can read. Each format added something:
 
     2: replica moves and group members
@@ -43,6 +47,7 @@ READABLE = (1, 2, 3, 4, 5, 6, 7)
     5: access tokens
     6: locks
     7: striped models
+    8: the curves of scalars
 """
 CHUNK_BYTES = 256 << 10
 RECORD_BYTES_MAX = 8 << 20
@@ -60,6 +65,7 @@ class CatalogueContents:
     leaving: Sequence[DeletedModel] = ()
     locks: Locks = NO_LOCKS
     closed: bool = False
+    curves: Curves = field(default_factory=dict)
 
 
 def write(
@@ -72,12 +78,13 @@ def write(
     leaving: Iterable[DeletedModel] = (),
     locks: Locks = NO_LOCKS,
     closed: bool = False,
+    curves: Curves | None = None,
 ) -> Iterator[Payload]:
     """Yield the snapshot in chunks, each of which exceeds `CHUNK_BYTES` by at most one record."""
 
     def records() -> Iterator[pb.CatalogueRecord]:
         header = pb.CatalogueHeader(
-            format=FORMAT,
+            format=FORMAT if curves else FORMAT_WITHOUT_CURVES,
             next_model=next_model,
             next_session=next_session,
             next_move=placement.next_move,
@@ -110,6 +117,8 @@ def write(
             yield pb.CatalogueRecord(claim=messages.build(pb.ClaimRecord, claim))
         for barrier in locks.barriers.values():
             yield pb.CatalogueRecord(barrier=messages.build(pb.PassBarrier, barrier))
+        for run, scalars in (curves or {}).items():
+            yield pb.CatalogueRecord(scalars=messages.build(pb.AddScalars, AddScalars(run, scalars)))
 
     chunk = bytearray()
     for record in records():
@@ -146,6 +155,7 @@ def read(chunks: Iterable[Payload]) -> CatalogueContents:
     tokens: dict[str, AccessToken] = {}
     queues: dict[str, list[QueueEntry]] = {}
     barriers: dict[str, PassBarrier] = {}
+    curves = {}
     for record in records:
         match record.WhichOneof("kind"):
             case "node":
@@ -171,6 +181,8 @@ def read(chunks: Iterable[Payload]) -> CatalogueContents:
                 queues.setdefault(record.claim.name, []).append(messages.read(QueueEntry, record.claim))
             case "barrier":
                 barriers[record.barrier.name] = messages.read(PassBarrier, record.barrier)
+            case "scalars":
+                curves[record.scalars.run] = messages.read(AddScalars, record.scalars).scalars
             case kind:
                 raise UnknownFormat(f"the catalogue snapshot has an unexpected record: {kind}")
     placement = Placement(
@@ -194,6 +206,7 @@ def read(chunks: Iterable[Payload]) -> CatalogueContents:
         leaving=leaving,
         locks=Locks(header.last_lock_token, {name: tuple(queue) for name, queue in queues.items()}, barriers),
         closed=header.closed,
+        curves=curves,
     )
 
 

@@ -23,7 +23,7 @@ from paramserver.wire.runs import Reply, Run, payload_of
 REPLIES_MAX = 64
 """The number of queued replies at which the server stops reading from the stream."""
 
-_UNREQUESTED = (BlockStatus.STREAM_OPEN, BlockStatus.SUMMED)
+_UNREQUESTED = (BlockStatus.STREAM_OPEN, BlockStatus.SUMMED, BlockStatus.TIMES)
 
 
 class StreamOutbox:

@@ -18,6 +18,7 @@ from paramserver.server.features import (
     NEVER_REQUIRED,
     OMITTED,
     RUNS,
+    SCALARS,
     STARTS_OPEN,
     is_supported,
     needed,
@@ -97,6 +98,7 @@ class NodeFeatures:
         infos = [shard.info for shard in self._parts.shards_here()]
         created = [info.create for info in infos]
         names = {name for create in created for name in needed(create.spec)}
+        names |= {SCALARS} if self._parts.catalogue.curves else set()
         names |= {OMITTED for create in created if create.omits}
         names |= {RUNS for create in created if create.has_runs}
         names |= {ALL_PLANS for info in infos if info.needs_all_plans}

@@ -7,6 +7,7 @@ from dataclasses import field
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.transport.fitness import Cause, State, Verdict
+from paramserver.server.observe.job_status import AwaitedReport, JobReport
 from paramserver.server.observe.read_summary import ReadsReport, from_message
 from paramserver.v1 import paramserver_pb2
 from paramserver.wire.messages import read
@@ -211,6 +212,9 @@ class NodeReport:
     suspended: tuple[int, ...] = ()
     machine: str = ""
     reads: tuple[ReadsReport, ...] = ()
+    jobs: tuple[JobReport, ...] = ()
+    awaited: tuple[AwaitedReport, ...] = ()
+    """The input of `jobs.jobs_of`. Only the leader of the metadata group reports `jobs`, and only on request."""
 
     def group(self, group: int) -> GroupReport | None:
         return next((one for one in self.groups if one.group == group), None)

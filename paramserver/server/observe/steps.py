@@ -43,7 +43,7 @@ class StepFigures(StepObserver):
     """The step statistics of this node, used only on the event loop. `now_s` is a monotonic clock."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:
-        self._now_s = now_s
+        self.now_s = now_s
         self.models: OrderedDict[int, ModelWaits] = OrderedDict()
         self.staleness: OrderedDict[int, dict[int, tuple[int, int]]] = OrderedDict()
         """For each asynchronous model and rank, the number of pushes and the sum of their staleness."""
@@ -55,7 +55,7 @@ class StepFigures(StepObserver):
         self._longest_s = 0.0
 
     def contributed(self, model: int, rank: int, *, first: bool, last: bool) -> None:
-        now_s = self._now_s()
+        now_s = self.now_s()
         waits = self.models.get(model)
         if waits is None:
             waits = self.models[model] = ModelWaits(now_s)
@@ -77,11 +77,11 @@ class StepFigures(StepObserver):
         ranks[rank] = count + 1, total + staleness
 
     def proposed(self, done: Callable[[Outcome], None]) -> Callable[[Outcome], None]:
-        begin_s = self._now_s()
+        begin_s = self.now_s()
 
         def ended(outcome: Outcome) -> None:
             if isinstance(outcome, Committed):
-                took_s = self._now_s() - begin_s
+                took_s = self.now_s() - begin_s
                 self._commits[bisect_left(COMMIT_STEPS_S, took_s)] += 1
                 self.commits_s += took_s
                 self._longest_s = max(self._longest_s, took_s)

@@ -20,6 +20,7 @@ from paramserver.server.calls.handlers import Context, MethodHandlers
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.protos import from_lease
 from paramserver.server.catalogue.state import ModelRecord
+from paramserver.server.observe.job_board import JobBoard
 from paramserver.server.observe.load import Load
 from paramserver.server.observe.read_summary import to_messages
 from paramserver.server.peers.groups import Groups, Hosted, home_of
@@ -86,6 +87,7 @@ class AdminService:
         load: Load | None = None,
         leaders: Callable[[], Iterable[ShardLeader]] = tuple,
         founding: Callable[[], pb.Founding | None] = lambda: None,
+        jobs: JobBoard | None = None,
     ) -> None:
         self._identity = identity
         self._groups = groups
@@ -99,6 +101,7 @@ class AdminService:
         self._load = load or Load()
         self._leaders = leaders
         self._founding = founding
+        self._jobs = jobs
 
     def handlers(self, calls: MethodHandlers, joining: JoinService | None = None) -> grpc.GenericRpcHandler:
         methods: dict[Method, Any] = {Method.STATUS: self.status}
@@ -161,8 +164,11 @@ class AdminService:
             suspended=[leader.group for leader in self._leaders() if leader.suspended],
             **previous_release.NODE_STATUS,
         )
-        if not request.brief:
+        if not request.brief or request.HasField("jobs"):
             self._add_awaited(status)
+        if request.HasField("jobs") and self._jobs is not None:
+            jobs = self._jobs.jobs(ranks=request.jobs.ranks, curves=request.jobs.curves, model=request.model)
+            status.jobs.extend(build(pb.JobReport, job) for job in jobs)
         if not request.brief or request.picture:
             status.reads.extend(to_messages(self._load.reads))
         if request.picture:

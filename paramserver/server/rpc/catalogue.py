@@ -35,6 +35,7 @@ from paramserver.server.catalogue.ranks.leases import PIN_LIFE_MS
 from paramserver.server.catalogue.sessions import SessionProof
 from paramserver.server.catalogue.state import Member, ModelRecord, NodeRecord, TokenRole
 from paramserver.server.features import OWNERS
+from paramserver.server.observe.job_board import JobBoard
 from paramserver.server.peers.groups import Groups
 from paramserver.server.rpc.stream_capacity import StreamCapacity
 from paramserver.server.security.tokens import CALLER, audit, check_model, forbidden, limited, matches
@@ -75,6 +76,7 @@ class CatalogueService:
         groups: Groups,
         cluster: bytes,
         capacity: StreamCapacity,
+        jobs: JobBoard | None = None,
         zone: str = "",
         members: Callable[[], Mapping[NodeId, NodeRecord]] = dict,
         founding: Callable[[], bytes] = bytes,
@@ -91,6 +93,7 @@ class CatalogueService:
         self._members = members
         self._founding = founding
         self._capacity = capacity
+        self._jobs = jobs
 
     def handlers(self, calls: MethodHandlers, always: MethodHandlers) -> tuple[grpc.GenericRpcHandler, ...]:
         """`always` serves the calls that reveal no model, and that a closed cluster therefore accepts."""
@@ -371,6 +374,8 @@ class CatalogueService:
         caller = _caller(request.session, request.sequence, request.secret)
         self._leader.require_leadership()
         model = None if self._machine is None else self._machine.models.get(request.model)
+        if model is not None and self._jobs is not None:
+            self._jobs.claiming(model)
         with contextlib.nullcontext() if model is None else self._capacity.claiming(model, request.rank):
             claim = await self._leader.claim_rank(caller, request.model, request.generation, request.rank)
         return build(pb.ClaimRankResponse, claim)
@@ -382,6 +387,8 @@ class CatalogueService:
         view = self._leader.renew(
             caller, request.model, request.rank, request.lease_epoch, request.initialization_epoch, request.pin
         )
+        if self._jobs is not None and request.HasField("report") and not (request.pin or request.initialization_epoch):
+            self._jobs.record(self._leader.describe(model=request.model), request.rank, request.report)
         return pb.RenewLeaseResponse(lease_ms=self._leader.lease_ms, view=view_to_proto(view))
 
     async def _ready(self, request: pb.ReadyRequest, context: Context) -> pb.ReadyResponse:
@@ -405,6 +412,9 @@ class CatalogueService:
 
     async def _release_rank(self, request: pb.ReleaseRankRequest, context: Context) -> pb.ReleaseRankResponse:
         caller = _caller(request.session, request.sequence, request.secret)
+        if self._jobs is not None:
+            self._leader.require_leadership()
+            await self._jobs.release(self._leader.authenticate(caller).session, request)
         await self._leader.release(caller, request.model, request.rank, request.lease_epoch)
         return pb.ReleaseRankResponse()
 

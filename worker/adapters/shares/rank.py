@@ -84,6 +84,8 @@ class SharedRank:
             client = self._connections.client
             reader = client._new_reader(self._described, self._catalogue(), self.weights_codec)
             self._engine = engine_for(self._described.spec.mode)(reader, codec=self.codec)
+            if self.group.leads:  # The first process's share stands for the rank in its reports.
+                self._engine.meter = self._holder.meter
             self._lease = self._engine.borrow(self.share, self.step, resumed_step)
             self._adopt(terms)
             if self.group.leads:

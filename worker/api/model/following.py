@@ -109,7 +109,8 @@ class Following:
         """Like `Reader.pull`. `target` and `part` have the layout of the model as it was opened."""
         layout, blocks = self._opened.layout, None if part is None else part.blocks
         if (worker := self.worker) is not None:
-            return await worker.pull(target, blocks=blocks, **options)
+            with worker.meter.pulling():
+                return await worker.pull(target, blocks=blocks, **options)
         names = tuple(tensor.name for tensor in layout.spec.tensors) if part is None else part.names
 
         async def attempt(reader: Reader) -> Arrived | None:

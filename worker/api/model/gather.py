@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any
@@ -37,7 +38,8 @@ class Gathers:
         The position is the step that the handle will push next. The step and the key are the caller's arguments.
         """
 
-    def start(self, value: Any, step: int, key: str, timeout: float | None) -> Future[Gathered]:
+    def start(self, value: Any, step: int, key: str, timeout: float | None, *, blocks: bool = True) -> Future[Gathered]:
+        """Start a gather. Unless the script waits for it (`blocks`), it counts as no part of a step."""
         self._handle.check()
         check_version("step", step)
         if not isinstance(key, str) or len(key) > KEY_CHARACTERS_MAX or not key.isprintable():
@@ -67,7 +69,8 @@ class Gathers:
         name = f"{step}/{earlier}.{attempt}/{key}" if attempt else f"{step}/{earlier}/{key}"
 
         async def work() -> Gathered:
-            values = await engine.with_peers(engine.values.gather(engine.lease, position, name, data))
+            with engine.meter.gathering() if blocks else contextlib.nullcontext():
+                values = await engine.with_peers(engine.values.gather(engine.lease, position, name, data))
             self._gathers[call] += 1
             return Gathered({rank: plain_data.loads(one) for rank, one in values.items()})
 
@@ -78,9 +81,9 @@ class Gathers:
 
 def start_once(steps: ModelSteps, value: Any, step: int, key: str, timeout: float | None) -> Future[Gathered]:
     """Start a gather for a caller that never uses the same key twice in one step."""
-    return Gathers(steps._handle, steps).start(value, step, key, timeout)
+    return Gathers(steps._handle, steps).start(value, step, key, timeout, blocks=False)
 
 
 def gather_once(steps: ModelSteps, value: Any, step: int, key: str, timeout: float | None) -> Gathered:
     """Like `start_once`, but wait for the result."""
-    return steps.result(start_once(steps, value, step, key, timeout))
+    return steps.result(Gathers(steps._handle, steps).start(value, step, key, timeout))

@@ -24,6 +24,7 @@ from paramserver.server.shard.leader.gathers import GatherProgress
 from paramserver.server.shard.leader.proposer import SUM_THREAD, AggregatorHost
 from paramserver.server.shard.leader.responses import PushResponder, view_changed
 from paramserver.server.shard.leader.run_sum import RunSum, SumOutcome
+from paramserver.server.shard.leader.step_clock import StepClock
 from paramserver.server.shard.leader.streams import RankStream, Request, StreamState
 from paramserver.server.shard.leader.sum_rules import SumRules, window_bytes
 from paramserver.server.shard.machine.info import ShardInfo
@@ -57,6 +58,8 @@ class ModelPushes(PushResponder, ABC):
         self._loop_bytes = leader.options.loop_bytes(self.info.create.spec.ranks)
         self._jobs = 0
         """The number of runs that the sum thread has not finished."""
+        asynchronous = self.info.create.spec.mode.asynchronous
+        self._clock = StepClock(leader.step_metrics.now_s, self._send_times, asynchronous=asynchronous)
 
     def resync(self) -> None:
         """Drop all sums, and reload the versions and the view from the state machine.
@@ -115,11 +118,14 @@ class ModelPushes(PushResponder, ABC):
         """Process the stream's pending run, if it has one. The run stays pending if it must still wait."""
         if stream.pending is None or stream.state is not StreamState.OPEN:
             return
-        run, admitted = stream.pending
+        (run, admitted), now_s = stream.pending, self._clock.now_s()
         try:
             if stream.rewinding:
                 stream.rewinding = run.blocks[0].kind is not PushKind.REWIND
-            elif not self._take(stream, run):
+            elif self._take(stream, run):
+                self._clock.admitted(stream, run, now_s)
+            else:
+                stream.times.delayed_s = stream.times.delayed_s or now_s
                 return
         except Refusal as refusal:
             if refusal.reason in NEEDS_CONFIRMED_LEADER and not confirmed:
@@ -171,6 +177,10 @@ class ModelPushes(PushResponder, ABC):
             if (block.want_weights or stream.hello.want_weights) and index < self.info.create.blocks:
                 wanted.append(index)
         return Request(stream, run.step, tuple(wanted))
+
+    def _send_times(self, stream: RankStream, step: int, times: tuple[float, ...]) -> None:
+        if stream.state is StreamState.OPEN:
+            self._notify(stream, BlockStatus.TIMES, self.info.block_at(0), step, scalars=times)
 
     def _sum(self, work: RunSum, done: Callable[[SumOutcome], None], *, joins: bool) -> None:
         """Add a run on the event loop if that costs less than a change of threads, and otherwise on the sum thread.

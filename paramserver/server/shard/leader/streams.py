@@ -82,6 +82,22 @@ class Stream:
         self._leader.closed(self)
 
 
+@dataclass(slots=True)
+class StreamTimes:
+    """The totals of a stream's steps since its last TIMES reply (`step_clock.py`)."""
+
+    steps: int = -1
+    """It begins below zero, because the first step of a stream is omitted."""
+    waiting_s: float = 0.0
+    committing_s: float = 0.0
+    arrived_s: float = 0.0
+    """When the last frame was admitted."""
+    delayed_s: float | None = None
+    """When the pending run first had to wait."""
+    wanted_step: int | None = None
+    """The step that has asked for TIMES."""
+
+
 class RankStream(Stream):
     """A rank's push stream. `position` is the (step, block index) of the last block that was accepted or answered."""
 
@@ -99,6 +115,10 @@ class RankStream(Stream):
     sends_bundles = False
     _pieces_step = 0
     _pieces_bytes = 0
+
+    def __init__(self, leader: StreamOwner, hello: Hello, sink: Sink) -> None:
+        super().__init__(leader, hello, sink)
+        self.times = StreamTimes()
 
     def expect_rewind(self) -> None:
         """Drop frames until the rank's REWIND arrives, and then treat the stream as new."""
