@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 from paramserver.common.checksum import crc32c
@@ -143,12 +142,11 @@ class SharedSteps(SharedRank):
         encoded, max_grad_norm = self.group.decide(plan)
         values = self._checks.judged(self.gradient, step, max_grad_norm=max_grad_norm) if names and not skip else None
         kind = PushKind.GRADIENT if values is not None else PushKind.SKIP if names or skip else PushKind.EMPTY
-        calls = self._connections.client._calls
         self._control = control = SharedControl(
             layout,
             StepPlan(max_grad_norm=max_grad_norm),
             len(share.blocks),
-            partial(calls.thread.call_soon, self._news.set),
+            self._report_soon,
         )
         control.plan = encoded
         self._checksums = {block: self._checksum(block) for block in resting if block in share.blocks}
@@ -157,6 +155,9 @@ class SharedSteps(SharedRank):
         control.submit(absent, share.addressed(self.gradient, layout.trained_elements) if buffers else None)
         gradient = None if values is None else share.addressed(values)
         self._unsent = step, kind, gradient, self._received, empty, None, control
+
+    def _report_soon(self) -> None:
+        self._connections.client._calls.thread.call_soon(self._news.set)
 
     def _checksum(self, block: int) -> int:
         return self._checksums.get(block) or crc32c(self.weights[self.share.blocks[block]].data.cast("B"))
