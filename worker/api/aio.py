@@ -716,8 +716,6 @@ class Model:
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.save`][].
         """
-        if (storing := self._steps.storing) is not None:
-            await _in_thread(lambda: storing.result(timeout))
         return await settled(self._handle.save(path, step, timeout, progress, weights_only))
 
     async def close(self, *, release: bool = True) -> None:

@@ -263,3 +263,24 @@ def test_a_new_rank_gets_the_counters_of_rank_0_and_keeps_its_generator(client):
     model = opened(client, "resized", 1, 2, change=paramserver.Change(ranks=2))
     model.track(rng=(rng := np.random.default_rng(1)), progress=(progress := {"best": 9}))
     assert (progress, rng.random()) == ({"best": 3}, np.random.default_rng(1).random())
+
+
+@pytest.mark.parametrize("other", ["slow", "restarted", "gone"])
+def test_a_checkpoint_after_the_last_step_waits_for_the_state_of_all_ranks(cluster, client, tmp_path, other):
+    def run(rank, fails=True):
+        model = opened(own := cluster.connect(), "last", rank, 2)
+        model.track(seen=(seen := []))
+        for step in model.steps(2):
+            model.push(ONES).result()
+            seen.append(step)
+            if rank and step and fails:
+                own.kill() if other != "slow" else None
+                sleep(11)
+                if other != "slow":
+                    return run(rank, fails=False) if other == "restarted" else None
+        return model.close() if rank else model.save(tmp_path / "last.npz")
+
+    cluster.together(run, range(2))
+    client.load(tmp_path / "last.npz", name="loaded")
+    (model := opened(client, "loaded", 1, 2)).track(seen=[])
+    assert model.step == (1 if other == "gone" else 2)

@@ -189,7 +189,9 @@ class ModelAdmin:
         timeout: float,
         progress: Progress | None,
         weights_only: bool = False,
+        first: Callable[[], Coroutine[Any, Any, None]] | None = None,
     ) -> Future[Saved]:
+        """`first` is awaited before the model is read."""
         if step is not None:
             check_version("step", step)
         savers, directory = [self._saver()], Path(os.path.expanduser(path)).parent
@@ -200,6 +202,8 @@ class ModelAdmin:
             return made
 
         async def read(tell: Progress) -> list[Checkpoint]:
+            if first is not None:
+                await first()
             fragments = []
             for model in await models_behind(self._catalogue, name):
                 if not weights_only and await has_shared_state(self._catalogue, model):

@@ -149,12 +149,6 @@ class TrainingLoop:
         return any(hook is not None for hook in hooks)
 
     @property
-    def storing(self) -> Future[None] | None:
-        """The call that stores the tracked state, if it is still running. A checkpoint waits for it."""
-        future = None if self.tracker is None else self.tracker.storing
-        return None if future is None or future.done() else future
-
-    @property
     def step(self) -> int:
         self._handle.calls.check_process()
         return self._handle.engine.step if self.on_worker is None else self.on_worker.step
@@ -276,7 +270,7 @@ class TrainingLoop:
 
     def finish_loop(self, timeout: float) -> None:
         """Complete what the loop stores. Call this when the script closes the handle without a failure."""
-        if (storing := self.storing) is not None:
+        if self.tracker is not None and (storing := self.tracker.storing) is not None:
             with contextlib.suppress(ParameterServerError):  # The next run then repeats the last iteration.
                 storing.result(timeout)
         if self._open_until is not None:

@@ -781,8 +781,6 @@ class Model:
         It takes the same arguments and raises the same errors as [`Client.save`][paramserver.Client.save].
         """
         self._steps.settle(step)
-        if (storing := self._steps.storing) is not None:
-            storing.result(timeout)
         return self._calls.result(self._handle.save(path, step, timeout, progress, weights_only))
 
     def close(self, *, release: bool = True) -> None:

@@ -8,6 +8,7 @@ push again, but the code after it runs again, including a `break`.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sys
 from collections.abc import Mapping
@@ -15,6 +16,7 @@ from types import FrameType
 from typing import Any
 
 from paramserver.errors import FailedPrecondition, Gone, InvalidArgument
+from paramserver.model.spec import Mode
 from paramserver.wire.records import LARGE_STATE_BYTES_MAX, TRACKED_KEY, Record
 from paramserver.worker import plain_data
 from paramserver.worker.api.model.handle import Handle
@@ -28,11 +30,14 @@ from paramserver.worker.tracking.arrays import fits, is_array
 from paramserver.worker.tracking.generators import global_state, set_global_state
 from paramserver.worker.tracking.objects import ObjectState, State
 from paramserver.worker.tracking.values import existing
-from paramserver.worker.transport.retry import TIMEOUT_S_MAX
+from paramserver.worker.transport.retry import TIMEOUT_S, TIMEOUT_S_MAX
 from paramserver.worker.types.tensors import Tensors
 
 log = logging.getLogger("paramserver")
 
+POLL_S = 0.005
+OTHERS_WAIT_S = 300.0
+"""How long a checkpoint waits for the last record of a live rank. This is half of its default timeout."""
 WEIGHTS_GONE = (
     "model %r repeats iteration %d to restore its tracked state, but with the weights of the next step, because a "
     "checkpoint has only those. State that is computed from the weights may differ from the original run"
@@ -53,6 +58,8 @@ class Tracker:
         """The restored records, until the loop reaches their step."""
         self._stored_step = -1
         """The step whose record is durable, or is being stored."""
+        self._last_step = -1
+        """The step at which a loop last ran out."""
         self.storing: Future[None] | None = None
 
     # --- resuming
@@ -103,7 +110,7 @@ class Tracker:
 
     def start(self, found: records.Found) -> None:
         """Restore the objects. Call this on the script's thread, which may have selected a GPU."""
-        self._steps.tracker = self
+        self._steps.tracker, self._handle.before_saving = self, self._until_stored
         if found.record is None:
             return
         self._resumed = found
@@ -139,6 +146,8 @@ class Tracker:
         A step keeps its first record. A restart thus also repeats the code between two loops, and all micro-batches.
         """
         step = self._steps.step
+        if until == step:
+            self._last_step = step
         if step == self._stored_step or (until is not None and until < step):
             return
         resumed, self._resumed = self._resumed, None
@@ -167,6 +176,26 @@ class Tracker:
             self.storing.result()
             self.storing = None
         return self.storing
+
+    async def _until_stored(self) -> None:
+        """Wait for this rank's record, and after a loop's last step for those of all ranks, which a checkpoint needs.
+
+        The weights matter more, so the wait for other ranks ends early if they have failed.
+        """
+        engine, clock = self._handle.engine, asyncio.get_running_loop().time
+        while (storing := self.storing) is not None and not storing.done():
+            await asyncio.sleep(POLL_S)
+        if engine.model.spec.mode is not Mode.FIXED or engine.step != self._last_step:
+            return
+        began_s = alive_s = clock()
+        while clock() < min(alive_s + TIMEOUT_S, began_s + OTHERS_WAIT_S):
+            _, index = await engine.values.get(engine.step)
+            late = {one.rank for one in index if one.key == TRACKED_KEY and one.step == engine.step - 1}
+            if not late:
+                return
+            if late.difference(await engine.reader.absent_ranks()):
+                alive_s = clock()
+            await asyncio.sleep(min(1.0, POLL_S + (clock() - began_s) / 4))
 
     def _capture(self) -> bytes:
         states = {name: one.get() for name, one in self._objects.items()}
