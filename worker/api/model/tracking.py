@@ -23,7 +23,7 @@ from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.api.model.loop import is_script
 from paramserver.worker.api.model.pull import Pulls
 from paramserver.worker.api.model.steps import ModelSteps
-from paramserver.worker.concurrency.futures import Future
+from paramserver.worker.concurrency.futures import Future, settled
 from paramserver.worker.push.rounds import MemberEngine
 from paramserver.worker.tracking import missing, records
 from paramserver.worker.tracking.arrays import fits, is_array
@@ -183,8 +183,8 @@ class Tracker:
         The weights matter more, so the wait for other ranks ends early if they have failed.
         """
         engine, clock = self._handle.engine, asyncio.get_running_loop().time
-        while (storing := self.storing) is not None and not storing.done():
-            await asyncio.sleep(POLL_S)
+        if (storing := self.storing) is not None:
+            await asyncio.shield(settled(storing))  # The next step needs the record, even if this wait is cancelled.
         if engine.model.spec.mode is not Mode.FIXED or engine.step != self._last_step:
             return
         began_s = alive_s = clock()
