@@ -184,7 +184,9 @@ class Tracker:
         """
         engine, clock = self._handle.engine, asyncio.get_running_loop().time
         if (storing := self.storing) is not None:
-            await asyncio.shield(settled(storing))  # The next step needs the record, even if this wait is cancelled.
+            # The next step needs the record, so a cancelled save must not cancel that call.
+            await asyncio.wait([stored := asyncio.create_task(settled(storing))])
+            stored.result()
         if engine.model.spec.mode is not Mode.FIXED or engine.step != self._last_step:
             return
         began_s = alive_s = clock()
