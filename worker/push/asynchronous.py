@@ -167,7 +167,10 @@ class AsyncEngine(Engine):
             found = await self._read(
                 self.reader.rows.read_ahead(hashes, self._want(flight.step + 1), partial(self._until_over, flight))
             )
-        return self.note_rows(found or await self._read(self.reader.rows.read(hashes, self.rows_target(want))))
+        if found is None:
+            reading = self.reader.rows.read(hashes, self.rows_target(want))
+            return self.note_rows(await self._read(reading))
+        return self.note_rows(found)
 
     def rows_target(self, want: PullTarget | None) -> PullTarget:
         if want is None:

@@ -74,7 +74,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
         unsteady |= items
     steps, ranks = (", ".join(str(one[at]) for one in kills) for at in (0, 1))
     title = f"run 3 of 3, with kills at steps {steps}" + f" (ranks {ranks})" * (values["workers"] > 1)
-    code = _report(first, _launch(values, title, kills), unsteady)
+    code = _report(first, _launch(values, title, kills), unsteady, kills[0][0])
     if ignored := {one for one in unsteady if one[0] not in comparison.HINTS}:
         print(f"Not compared, because they differ even without faults: {_named(ignored)}")
     return code
@@ -144,7 +144,7 @@ def _kills(trace: Trace) -> list[tuple[int, int, bool]]:
     return [(step, *kills[step]) for step in sorted(kills)]
 
 
-def _report(expected: Trace, killed: Recording, unsteady: Items) -> int:
+def _report(expected: Trace, killed: Recording, unsteady: Items, first_kill: int) -> int:
     found, names = killed.trace, {model for _, _, model in expected}
     if setback := resuming.earlier_step(killed.history) or resuming.other_model(killed.history, names):
         print(f"The script resumes wrongly: {setback.finding}; {setback.hint}")
@@ -155,6 +155,11 @@ def _report(expected: Trace, killed: Recording, unsteady: Items) -> int:
     until_s = finding.at.time_s if finding else math.inf
     earlier = (one.items for one in comparison.differences(expected, both, unsteady) if one.at.time_s <= until_s)
     variables = {one for items in earlier for one in items if one[0] == rehearsal.VALUE}
+    restarted = resuming.restarted_ranks([one for one in killed.history if one.time_s <= until_s])
+    if finding and finding.at.step < first_kill and not restarted:
+        print(f"The script is not deterministic: the third run differs {finding.at.where}, before its first kill")
+        print("Likely cause: the ranks create different initial weights; use the same seed for them on all ranks")
+        return codes.CHECK_FAILED
     if finding:
         print(f"The script resumes wrongly: the run with kills differs {finding.at.where}, in {_named(finding.wrong)}")
         for cause in comparison.causes(finding, killed):

@@ -103,3 +103,6 @@ class RecordFinder:
 
         state: dict[str, Any] = plain_data.loads(value, place)
         return state
+
+    def _get(self, step: int, rank: int) -> Record | None:
+        return self._steps.get_record(step, KEY, rank, self._timeout)[0]
