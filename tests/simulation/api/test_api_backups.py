@@ -94,3 +94,12 @@ def test_resumed_backup_does_not_save_published_weights_again(cluster, tmp_path,
         create_backup(cluster, tmp_path)
     assert [record.name for record in create_backup(cluster, tmp_path).published] == ["actor", "critic"]
     assert capsys.readouterr().out.count("actor: published version 1") == 1
+
+
+def test_a_backup_verifies_a_model_that_was_clipped_without_parameter_groups(cluster, client, tmp_path):
+    """The norm is a part of each block's digest, which the backup compares with its file."""
+    tables = {"t": paramserver.table(1, paramserver.sgd(1.0), max_rows=10)}
+    spec = paramserver.Spec(ONES, paramserver.adam(), tables=tables)
+    model = client.model("m", spec, initial=ONES, rank=0, max_grad_norm=1.0)
+    model.push_pull(ONES, rows={"t": (np.array([7]), np.ones((1, 1), np.float32))}).result()
+    assert [(one.name, one.step) for one in create_backup(cluster, tmp_path / "backup").models] == [("m", 1)]
