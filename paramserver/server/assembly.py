@@ -77,6 +77,8 @@ class Execution:
 
     runtime: NodeRuntime
     threads: WorkerThreads
+    after_input: Callable[[Callable[[], None]], object]
+    """Schedules a call for the event loop's next iteration, which also reads the input that has arrived."""
     now_ms: Callable[[], int]
     wall: ClusterClock | None
 
@@ -349,6 +351,7 @@ class Assembly:
             threads=self._execution.threads,
             options=self._options.leader,
             lacking=self._network.nodes_without,
+            after_input=self._execution.after_input,
             sum_window=self.sum_window,
             step_metrics=self._observers.steps,
             address_of=lambda member: self._address_of(group, member),

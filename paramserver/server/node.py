@@ -226,7 +226,11 @@ class Node:
             ),
             catalogue=CatalogueMachine(data_groups(config.members, config.groups)),
             execution=assembly.Execution(
-                runtime=self._runtime, threads=self._threads, now_ms=self._clock.now_ms, wall=tokens.wall
+                runtime=self._runtime,
+                threads=self._threads,
+                after_input=mailbox.post,
+                now_ms=self._clock.now_ms,
+                wall=tokens.wall,
             ),
             storage=replace(self._member.storage(), scratch=Path(config.data_dir)),
             network=replace(

@@ -242,6 +242,7 @@ class Server(Process):
             execution=assembly.Execution(
                 runtime=runtime,
                 threads=threads,
+                after_input=self.loop.call_soon,
                 now_ms=lambda: world.scheduler.now_us // MS,
                 wall=ClusterClock(local=self._now_s),
             ),

@@ -45,6 +45,7 @@ class AggregatorHost(ShardProposer, Protocol):
     step_metrics: StepObserver
     options: LeaderOptions
     lacking: Callable[[str], Sequence[NodeId]]
+    after_input: Callable[[Callable[[], None]], object]
 
     @property
     def accepts_gradients(self) -> bool: ...

@@ -222,6 +222,24 @@ def test_a_lone_push_is_proposed_at_once_and_those_behind_it_share_an_entry():
     assert node.leader.sum_window.bytes == 0
 
 
+def test_pushes_that_arrive_while_the_loop_is_busy_join_the_next_entry():
+    node, spec = kit.started(ranks=RANKS, blocks=1, mode=Mode.ASP)
+    ranks, scheduled = [kit.Rank(node, spec, rank) for rank in range(RANKS)], []
+    node.leader.after_input = scheduled.append
+    ranks[0].push(0, 0)
+    commit(node)
+    assert not scheduled, "a lone rank never waits"
+    for rank, step in (ranks[0], 1), (ranks[1], 0):
+        rank.push(step, 0)
+    commit(node)
+    for rank in ranks[2:]:
+        rank.push(0, 0)
+        scheduled.pop()()
+        assert (pending_pushes(node), node.leader.drained()) == ([], False)
+    scheduled.pop()()
+    assert (pending_pushes(node), scheduled) == ([3], [])
+
+
 def test_a_rejected_push_does_not_affect_those_that_wait_with_it():
     node, ranks = pushing_ranks(crc=1)
     node.settle()
