@@ -21,8 +21,8 @@ def unpack(archive, directory):
 
 def releases():
     """Return the commits of all releases, newest first. The changelog's first section describes the code under test."""
-    sections = re.split(r"^## ", (HERE.parents[1] / "CHANGELOG.md").read_text(), flags=re.MULTILINE)[2:]
-    return [re.search(r"^Commit `(\w+)`", section, re.MULTILINE)[1] for section in sections]
+    changelog = (HERE.parents[1] / "CHANGELOG.md").read_text()
+    return re.findall(r"^(?:Commit|\| [\d.]+ \| [\d-]+ \|) `(\w+)`", changelog, re.MULTILINE)
 
 
 def previous_release():
