@@ -65,53 +65,53 @@ not_in_nav: |
   /repository/
 
 # tools/docs_hooks.py adds the pages under repository/, which are files outside docs/.
+# The last tab is the contributors' guide, and all other tabs are the manual.
 nav:
   - Start:
       - Home: README.md
-      - when-to-use.md
       - Overview and installation: repository/README.md
-      - Tutorials:
-          - Port a NumPy script: tutorial-numpy.md
-          - Learn from a stream: tutorial-online.md
-          - Train through the servers: tutorial.md
-          - Keep DDP: tutorial-run.md
-          - guide/quickstart.md
+      - when-to-use.md
       - concepts.md
       - guarantees.md
       - examples.md
-  - Train and serve:
-      - Start workers:
-          - guide/launch.md
-          - guide/machines.md
+  - Train:
+      - From the command line:
+          - guide/quickstart.md
           - models.md
-      - Train:
+          - guide/launch.md
+      - With NumPy or CuPy:
+          - "Tutorial: port a NumPy script": tutorial-numpy.md
           - guide/client.md
           - guide/gpus.md
           - guide/learning-rate.md
           - guide/partial-gradients.md
           - guide/precision.md
           - guide/asynchronous.md
-          - guide/streams.md
           - guide/diloco.md
           - guide/slow-links.md
-          - guide/tables.md
-          - guide/tables-pytorch.md
       - Manage a model:
           - guide/checkpoints.md
           - guide/changes.md
           - guide/export.md
           - guide/locks.md
-      - Serve:
-          - guide/serving.md
-          - guide/publish.md
+  - Fault benchmark:
+      - faults.md
+  - Tables, streams and serving:
+      - "Tutorial: learn from a stream": tutorial-online.md
+      - guide/tables.md
+      - guide/streams.md
+      - guide/serving.md
+      - guide/publish.md
   - Frameworks:
       - guide/libraries.md
       - PyTorch through the servers:
+          - "Tutorial: train through the servers": tutorial.md
           - Replace DDP: guide/from-ddp.md
           - DistributedOptimizer: guide/pytorch.md
           - guide/collectives.md
           - guide/optimizers.md
           - guide/frozen.md
+          - guide/tables-pytorch.md
       - Other frameworks:
           - guide/jax.md
           - guide/keras.md
@@ -121,25 +121,27 @@ nav:
           - guide/accelerate.md
           - guide/resuming.md
       - Keep DDP with Run:
+          - "Tutorial: keep DDP": tutorial-run.md
           - DDP or FSDP2: guide/run.md
           - guide/run-resume.md
           - Failures and preemption: guide/run-failures.md
           - guide/versions.md
-  - Operate a cluster:
-      - operate/sizing.md
-      - operate/start.md
-      - operate/bench.md
-      - operate/deploy.md
-      - operate/autoscaling.md
-      - operate/security.md
-      - faults.md
-      - operate/monitoring.md
-      - operate/runbook.md
-      - operate/nodes.md
-      - operate/backup.md
-      - operate/disks.md
-      - operate/upgrade.md
-      - operate/troubleshooting.md
+  - Operate:
+      - Set up:
+          - operate/sizing.md
+          - operate/start.md
+          - operate/deploy.md
+          - operate/autoscaling.md
+          - operate/security.md
+      - Watch:
+          - operate/monitoring.md
+          - operate/healing.md
+          - operate/runbook.md
+      - Maintain:
+          - operate/nodes.md
+          - operate/backup.md
+          - operate/disks.md
+          - operate/upgrade.md
   - Benchmarks:
       - benchmarks.md
       - benchmarks/faults.md
@@ -167,24 +169,24 @@ nav:
           - reference/errors.md
       - protocol.md
       - reference/commands.md
-      - operate/limits.md
-      - operate/kernels.md
       - glossary.md
       - stability.md
       - repository/CHANGELOG.md
-  - Internals:
-      - internals/architecture.md
-      - internals/consensus.md
-      - internals/paxos.md
-      - internals/policies.md
-      - internals/flow-control.md
-      - internals/tables.md
-      - internals/publishing.md
-      - internals/run.md
-      - internals/native.md
+  - Contributors' guide:
+      - Overview: internals/README.md
+      - repository/CONTRIBUTING.md
+      - How it works:
+          - internals/architecture.md
+          - internals/consensus.md
+          - internals/paxos.md
+          - internals/policies.md
+          - internals/flow-control.md
+          - internals/tables.md
+          - internals/publishing.md
+          - internals/run.md
+          - internals/native.md
       - invariants.md
       - formats.md
       - testing.md
       - internals/extending.md
       - Decision records: adr/README.md
-      - repository/CONTRIBUTING.md

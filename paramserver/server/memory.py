@@ -1,8 +1,8 @@
 """Computes the upper limit on a server's memory from its options, and returns freed memory to the system.
 
-Every buffer that holds payload for clients, peers or the disk has a term in the formula (see docs/operate/limits.md).
-The formula has no term for the number of workers, only for their ranks, streams and connections. Other modules enforce
-the individual limits.
+Every buffer that holds payload for clients, peers or the disk has a term in the formula (see
+docs/internals/flow-control.md). The formula has no term for the number of workers, only for their ranks, streams and
+connections. Other modules enforce the individual limits.
 """
 
 from __future__ import annotations

@@ -522,7 +522,7 @@ class Node:
         return [shard.info.create.spec for some in shards for shard in some]
 
     def memory(self, *, streams: int, calls: int, connections: int) -> dict[str, int]:
-        """Return each term of the current limit on this node's memory (docs/operate/limits.md)."""
+        """Return each term of the current limit on this node's memory (docs/internals/flow-control.md)."""
         hosted, specs = [one.machine for one in self._groups.hosted.values()], self._specs()
         return memory.bound(
             self._config,

@@ -5669,7 +5669,7 @@ global___NodePace = NodePace
 
 @typing.final
 class NodeVerdict(google.protobuf.message.Message):
-    """What a node can currently do for its groups (docs/operate/disks.md)."""
+    """What a node can currently do for its groups (docs/operate/healing.md)."""
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 

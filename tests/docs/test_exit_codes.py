@@ -1,4 +1,4 @@
-"""Tests that the troubleshooting page lists every exit code."""
+"""Tests that the runbook lists every exit code."""
 
 import re
 from pathlib import Path
@@ -7,7 +7,7 @@ from paramserver.cli import codes
 from paramserver.consensus.runtime.threads.fatal import EXIT_INVARIANT_BROKEN
 from paramserver.consensus.storage.errors import EXIT_STORAGE_FAILED
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "operate" / "troubleshooting.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "operate" / "runbook.md"
 
 
 def test_every_exit_code_is_documented() -> None:

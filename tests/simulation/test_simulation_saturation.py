@@ -133,7 +133,7 @@ def test_restarted_slower_server_catches_up_during_training(protocol):
 def test_smallest_volume_trains_without_filling(groups, model_mb):
     """The job writes more log than the volume could hold.
 
-    A single group needs all the space for two snapshots, and may briefly report a full disk (docs/operate/limits.md).
+    A single group needs all the space for two snapshots, and may briefly report a full disk (docs/operate/sizing.md).
     """
     job = Job(model_mb=model_mb, groups=groups, volume_mb=volume_bytes_min(4 * model_mb << 20) >> 20)
     job.steps(17, within_s=model_mb * 5 / 6)

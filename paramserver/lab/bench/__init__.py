@@ -1,4 +1,4 @@
-"""Measures a running cluster, for `paramserver bench` (docs/operate/bench.md).
+"""Measures a running cluster, for `paramserver bench` (docs/operate/sizing.md).
 
 - `workloads` defines the models and operations, which `benchmarks/clients` uses too.
 - `load` describes one measurement: a workload, its clients and its sizes.

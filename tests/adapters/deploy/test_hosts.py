@@ -21,7 +21,7 @@ NAMES = [f"gpu-{host}" for host in range(RANKS)]
 
 def documented_launch(host: int) -> list[str]:
     """Return the first launch command of the manual up to `--`, for three hosts with one worker each."""
-    page = (DEPLOY.parent / "docs" / "guide" / "machines.md").read_text().replace("\\\n", "")
+    page = (DEPLOY.parent / "docs" / "guide" / "launch.md").read_text().replace("\\\n", "")
     command = re.findall(r"ssh .* (paramserver launch .* --) python", page)[0]
     return shlex.split(command.replace(",gpu-3", "").replace("-n 8", "-n 1").replace("$k", str(host)))
 

@@ -323,7 +323,7 @@ def apply(space, name, edit):
     container["env"] += [{"name": key, "value": value} for key, value in {**SMALL, "OMP_NUM_THREADS": "1"}.items()]
     edit(job, pod, container)
     (space.directory / name).write_text(yaml.dump_all(manifests))
-    space.shell(manual(DEPLOY.parent, "guide/machines.md", "With Kubernetes").replace("deploy/run.yaml", name))
+    space.shell(manual(DEPLOY.parent, "guide/launch.md", "With Kubernetes").replace("deploy/run.yaml", name))
 
 
 class JobLogs:

@@ -1,4 +1,4 @@
-"""The formula for a server's maximum memory matches docs/operate/limits.md."""
+"""The formula for a server's maximum memory matches docs/internals/flow-control.md."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from paramserver.server import memory
 from paramserver.server.config import NodeConfig
 
 MIB = 1 << 20
-DOCUMENT = Path(__file__).resolve().parents[3] / "docs" / "operate" / "limits.md"
+DOCUMENT = Path(__file__).resolve().parents[3] / "docs" / "internals" / "flow-control.md"
 CONFIG = NodeConfig(node=1, members={1: "127.0.0.1:7001"}, data_dir="data")
 DEFAULTS: dict[str, Any] = {
     "states": [1 << 29, 1 << 28, 1 << 28, 0],

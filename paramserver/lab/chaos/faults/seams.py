@@ -13,7 +13,7 @@ from paramserver.processes.errors import ProcessError
 
 SEAMS = (Need.SEAMS,)
 STORAGE_FAILED = 74
-"""The exit code of a server whose disk failed (docs/operate/troubleshooting.md)."""
+"""The exit code of a server whose disk failed (docs/operate/runbook.md)."""
 ENDS_S = 15.0
 FULL_S = 15.0
 
