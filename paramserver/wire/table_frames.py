@@ -129,9 +129,9 @@ def _spans(tables: Sequence[TableSpec], head: memoryview, total: int) -> list[sl
 
 def cut(buffers: Iterable[Bytes], size: int, *, head: int = 0, tail: int = 0) -> list[npt.NDArray[np.uint8]]:
     """Copy the buffers into pieces of `size` bytes, each with `head` spare bytes before and `tail` after."""
-    sources = list(filter(len, buffers))
+    sources = [memoryview(buffer) for buffer in buffers if len(buffer)]
     left, pieces, room = sum(map(len, sources)), [], memoryview(b"")
-    for source in map(memoryview, sources):
+    for source in sources:
         while source:
             if not room:
                 pieces.append(np.empty(head + min(size, left) + tail, np.uint8))
