@@ -18,27 +18,6 @@ hooks: [tools/docs_hooks.py]
 plugins:
   - search
   - offline
-  - mkdocstrings:
-      handlers:
-        python:
-          paths: [.]
-          options:
-            docstring_style: google
-            docstring_section_style: list
-            docstring_options: {returns_multiple_items: false, returns_named_value: false}
-            extensions: [tools/docs_api.py]
-            filters: ["!^_"]
-            inherited_members: true
-            line_length: 88
-            members_order: source
-            merge_init_into_class: true
-            separate_signature: true
-            show_bases: false
-            show_root_heading: true
-            show_signature_annotations: true
-            show_source: false
-            signature_crossrefs: true
-            show_symbol_type_toc: true
 
 markdown_extensions:
   - admonition

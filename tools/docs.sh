@@ -22,4 +22,4 @@ download() {
 download mermaid@11.9.0 dist/mermaid.min.js mermaid.js
 download iframe-worker@1.0.4 shim/index.js iframe-worker.js
 
-NO_MKDOCS_2_WARNING=1 PATH=$PWD/.venv-docs/bin:$PATH exec .venv-docs/bin/mkdocs build --strict "$@"
+NO_MKDOCS_2_WARNING=1 exec .venv-docs/bin/mkdocs build --strict "$@"

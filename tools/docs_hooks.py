@@ -28,12 +28,6 @@ SCRIPTS = ROOT / ".venv-docs/scripts"
 LINK = re.compile(r"(?<=\]\()(?![a-z]+:)[^)#\s]+(?=[)#])")
 UNSEARCHED = "---\nsearch:\n  exclude: true\n---\n"
 COMMANDS_MARK = "<!-- commands -->"
-RETURNED_TYPE_MARK = "options: {RETURNED_TYPE"
-RETURNED_TYPE_OPTIONS = (
-    "options: {heading_level: 3, merge_init_into_class: false, separate_signature: false, show_labels: false, "
-    "show_if_no_docstring: true, show_root_full_path: false"
-)
-"""The options that all entries of reference/types.md share. mkdocstrings has no options per page."""
 
 
 def site_path(path: Path) -> str:
@@ -105,7 +99,6 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     targets: list[Path] = []
     for file in files.documentation_pages():
         text = relinked(file.content_string, DOCS / file.src_uri, targets)
-        text = text.replace(RETURNED_TYPE_MARK, RETURNED_TYPE_OPTIONS)
         file.content_string = text.replace(COMMANDS_MARK, command_reference()) if COMMANDS_MARK in text else text
     while targets:
         target = targets.pop()

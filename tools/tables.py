@@ -29,7 +29,7 @@ from benchmarks.run import report as run
 from benchmarks.tables import dlrm, size
 from benchmarks.unattended import report as unattended
 from paramserver.cli.entry import SECTIONS
-from tools import options_table
+from tools import options_table, reference
 
 ROOT = Path(__file__).resolve().parents[1]
 BLOCK = re.compile(r"<!-- (\S+): begin -->\n(.*?)<!-- \1: end -->", re.DOTALL)
@@ -85,6 +85,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "gallery": lambda: gallery.page(stored("gallery")),
     "command-list": command_list,
     "options": options_table.table,
+    **reference.BLOCKS,
     "decisions": decisions,
 }
 

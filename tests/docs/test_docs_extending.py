@@ -35,7 +35,7 @@ def test_every_excerpt_names_its_file() -> None:
 
 @pytest.mark.parametrize("kind", sorted(OPTIMIZERS.keys() - {"sgd", "momentum", "adam"}))
 def test_optimizer_is_named_only_in_its_module_the_registry_and_the_exports(kind: str) -> None:
-    """A search for an optimizer's name finds only the three files that a new optimizer must change.
+    """A search for an optimizer's name finds only the four files that a new optimizer must change.
 
     The search excludes adapters, which translate framework optimizers; the simulator, whose seeds depend on a fixed
     list; the benchmarks, whose workloads use some; and tables, which have their own row optimizers.
@@ -47,7 +47,12 @@ def test_optimizer_is_named_only_in_its_module_the_registry_and_the_exports(kind
     command += (":!paramserver/server/features.py",)  # It lists the optimizers of the previous release.
     paths = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout.split()
     folder = "paramserver/numerics/optimizers"
-    assert set(paths) == {"paramserver/__init__.py", f"{folder}/__init__.py", f"{folder}/{kind}.py"}
+    assert set(paths) == {
+        "paramserver/__init__.py",
+        f"{folder}/__init__.py",
+        f"{folder}/{kind}.py",
+        "tools/reference.py",
+    }
 
 
 def test_a_codec_has_one_name_everywhere() -> None:

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import builtins
 import difflib
-import importlib
 import re
 import typing
 
 from paramserver.numerics.optimizers import OPTIMIZERS
-from tools import api
+from tools import api, docstrings, reference
 
 ENTRIES = list(api.entries())
 CALLS = [entry for entry in ENTRIES if "(" in entry.shown and not entry.shown.startswith("class ")]
@@ -58,8 +57,7 @@ def test_timeouts_document_their_unit() -> None:
 
 
 def in_reference() -> set[str]:
-    pages = "".join(page.read_text() for page in (api.ROOT / "docs/reference").glob("*.md"))
-    return set(re.findall(r"^::: (\S+)$", pages, re.MULTILINE))
+    return {entry.path for entries in reference.ENTRIES.values() for entry in entries}
 
 
 def test_every_public_name_is_in_the_reference() -> None:
@@ -67,9 +65,9 @@ def test_every_public_name_is_in_the_reference() -> None:
     listed = in_reference()
     modules = {entry.name for entry in ENTRIES if entry.shown == entry.name}
     missing = [entry.name for entry in ENTRIES if not {entry.name, entry.name.rpartition(".")[0]} & listed]
-    assert set(missing) <= modules, "add them to a page in docs/reference/"
+    assert set(missing) <= modules, "add them to tools/reference.py"
     checked = {name for name in listed if name.rpartition(".")[0] in modules}
-    assert checked <= {entry.name for entry in ENTRIES}, "these names are not exported, so `make docs` fails"
+    assert checked <= {entry.name for entry in ENTRIES}, "these names are not exported"
 
 
 def test_every_type_that_a_public_call_returns_is_in_the_reference() -> None:
@@ -84,11 +82,22 @@ def test_every_type_that_a_public_call_returns_is_in_the_reference() -> None:
     assert {"Description", "Saved", "ModelSpec"} <= ours
     listed = in_reference()
     listed |= {entry.name for entry in ENTRIES if entry.name.rpartition(".")[0] in listed}
-    assert ours - {name.rpartition(".")[2] for name in listed} == set(), "add them to docs/reference/types.md"
+    assert ours - {name.rpartition(".")[2] for name in listed} == set(), "add them to tools/reference.py"
 
 
-def test_the_returned_types_in_the_reference_exist() -> None:
-    """These entries name internal modules, so moving a class would otherwise break only `make docs`."""
-    for path in re.findall(r"^::: (\S+)$", (api.ROOT / "docs/reference/types.md").read_text(), re.MULTILINE):
-        module, _, name = path.rpartition(".")
-        assert getattr(importlib.import_module(module), name).__module__ == module
+def test_the_reference_shows_every_public_member() -> None:
+    """The reference comes from the sources, and the lock file from the imported classes. Both have the same members."""
+    pages = "".join(page.read_text() for page in (api.ROOT / "docs/reference").glob("*.md"))
+    sections = dict(re.findall(r"^## `(\S+)`\n(.*?)(?=^## |^<!--)", pages, re.MULTILINE | re.DOTALL))
+    complete = {entry.path for entries in reference.ENTRIES.values() for entry in entries if entry.only is None}
+    members = [entry.name.rsplit(".", 1) for entry in ENTRIES if entry.name.rpartition(".")[0] in complete]
+    assert len(members) > 100
+    assert [(owner, name) for owner, name in members if not re.search(rf"[`.]{name}`", sections[owner])] == []
+
+
+def test_a_docstring_becomes_markdown() -> None:
+    doc = "Push.\n\nArgs:\n    step: The step, as in\n        a: b.\n\nReturns:\n    Weights: new ones.\n\nMore text."
+    expected = (
+        "Push.\n\n**Args**\n\n- `step`: The step, as in\n    a: b.\n\n**Returns**\n\nWeights: new ones.\n\nMore text."
+    )
+    assert docstrings.markdown(doc) == expected

@@ -199,7 +199,10 @@ def test_finished_example_explains_how_to_start_over(name: str, words: str, clus
 def test_docs_and_examples_use_distinct_model_names() -> None:
     """No two files use the same model name, so a reader can run all of them on one cluster."""
     users: dict[str, set[str]] = {}
-    for path in (ROOT / "README.md", *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").glob("*/*.py")):
+    pages = [
+        page for page in (ROOT / "docs").rglob("*.md") if page.parent.name != "reference"
+    ]  # It has only fragments.
+    for path in (ROOT / "README.md", *pages, *(ROOT / "examples").glob("*/*.py")):
         text = path.read_text(encoding="utf-8")
         names = re.findall(r"client\.model\(\s*\"([\w-]+)\"", text)
         names += re.findall(r"(?:named_parameters\(\)|net), name=\"([\w-]+)\"", text)
