@@ -5,6 +5,9 @@
 
 Each environment is a dependency group of pyproject.toml. The groups conflict, so the lock file has a list of versions
 for each. pip receives that list as constraints, which leaves the choice of package index and PyTorch build to the user.
+
+The lock file has no URLs or hashes, so it does not verify a package's contents. `uv.lock` and `pylock.toml` would name
+a package host, and tie every checkout to it.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ Runs in .venv-protoc (tools/protoc-requirements.txt):
 
     python tools/protos.py write          write the stubs into their packages
     python tools/protos.py check          exit 1 and name the files that differ
+
+The compiler is old on purpose. Stubs from a new one reject older protobuf and grpcio runtimes, which are common on GPU
+machines. We therefore cannot use protobuf editions.
 """
 
 import argparse

@@ -2,6 +2,9 @@
 
 Only this module imports the C implementation. It releases the GIL for large buffers, so checking 8 MiB does not block
 the event loop.
+
+A payload is verified when it is read from a socket, the log or a snapshot. A large one is not verified again at every
+later stage, which would take fifteen passes per block. The replicas' digests detect its corruption in memory.
 """
 
 from __future__ import annotations
@@ -30,7 +33,7 @@ def changed(payload: Payload, crc: int) -> bool:
     """Return whether a payload in memory no longer matches its CRC.
 
     The CRC was checked on arrival and the bytes are never modified, so a mismatch indicates a memory fault. Large
-    payloads are not checked, because their CRC would cost more than writing them to the log (docs/adr/0026).
+    payloads are not checked, because their CRC would cost more than writing them to the log.
     """
     size = payload.nbytes if isinstance(payload, memoryview) else len(payload)
     return size <= LOOKED_AT_AGAIN_BYTES and crc32c(payload) != crc

@@ -2,6 +2,9 @@
 
 A restore reads every file through this module, and `backup verify` runs the same functions. `backup create` and
 `backup rescue` end with them too, so they never report a backup that a restore would reject.
+
+A checkpoint holds the state as it was, and a load accepts it even if values have overflowed. Resetting them would
+change the model silently, and failing the backup would leave the operator without one when it is needed most.
 """
 
 from __future__ import annotations

@@ -1,8 +1,11 @@
-"""Writes an ordinary backup from the data directories of stopped servers (ADR 87).
+"""Writes an ordinary backup from the data directories of stopped servers.
 
 A first replay shows the last moment that all groups of each model reach. The groups that have passed that moment are
 then replayed again without the later changes. A model without such a state is reported and listed in `omitted`, unless
 the operator accepts mixed steps (W11 rescued-state-existed).
+
+The replay includes entries beyond the stored commit index, because that index is only a hint. Forcing a new cluster
+from one survivor, as etcd does, would write to the last copy, and would split the cluster if the other servers return.
 """
 
 from __future__ import annotations

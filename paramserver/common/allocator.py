@@ -11,6 +11,9 @@ which takes twice as long in a virtual machine. With 2 MiB pages, copying and su
 time. Most systems provide huge pages only after `madvise`, which glibc does not call by default. So this module extends
 the heap to a server's usual size and calls `madvise` on all of it. The extension uses address space but no memory. If
 the extension or the `madvise` call fails, the heap keeps its small pages.
+
+Buffers are freed by reference counting. A pool of buffers would have to reimplement that, and could reuse one too
+early.
 """
 
 from __future__ import annotations

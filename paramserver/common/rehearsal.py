@@ -1,6 +1,10 @@
 """Defines what `paramserver rehearse` or `chaos run` and the processes of a user's script tell each other.
 
 Both commands are called a *rehearsal* here. The processes report through files in the agenda's directory.
+
+A script can set any address, so a client recognizes the rehearsal's cluster by its ID, and rejects every other cluster.
+Redirecting its connections instead would let a script that reads another job's weights silently read nothing. A network
+namespace would need privileges, and would keep the script from downloading its data.
 """
 
 from __future__ import annotations

@@ -11,6 +11,10 @@ pass:
 - The library is a 64-bit ELF file for Linux.
 - It has exactly one such slot, in writable memory.
 - The slot holds the address of `malloc_trim` or of the library's own lazy-binding stub.
+
+Protobuf has no setting for this, a preloaded library would be one more thing to install, and pure-Python protobuf is
+far slower. Only our own processes are patched. `connect()` leaves protobuf alone, because a client should not alter
+other libraries.
 """
 
 from __future__ import annotations

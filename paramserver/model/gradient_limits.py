@@ -2,6 +2,9 @@
 
 Workers and leaders check the same limit before a gradient is logged. Applying an update never depends on it, so old
 logs replay unchanged. A limit is a power of two, so that rounding to a 16-bit codec cannot cross it.
+
+Rejecting an update when it is applied would let one block reject a step that the others take. Saturating arithmetic
+would change results, and would hide the bad input.
 """
 
 from __future__ import annotations

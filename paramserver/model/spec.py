@@ -76,6 +76,8 @@ These costs are highest in a model with parameter groups.
 def usual_block_bytes(parameters: int, *, grouped: bool = False) -> int:
     """Return the default block size for a model with this many parameters.
 
+    Each block has a fixed cost, but with few blocks, links are idle while the pipeline fills.
+
     A model with parameter groups (`grouped`) gets twice as many blocks. Its gradients usually arrive one layer at a
     time, and each layer should keep several servers busy.
     """

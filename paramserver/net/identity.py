@@ -2,6 +2,8 @@
 
 The caller puts the cluster's identity into the metadata of each call, and every service compares it with the identity
 of its own cluster. A call without an identity is accepted, because older clients send none.
+
+A field in every message would be easy to forget, and gRPC's interceptors do not run in the simulator.
 """
 
 from __future__ import annotations

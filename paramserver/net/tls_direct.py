@@ -1,7 +1,13 @@
-"""Calls OpenSSL directly for the data of a connection that Python's `ssl` configures and verifies (docs/adr/0077).
+"""Calls OpenSSL directly for the data of a connection that Python's `ssl` configures and verifies.
 
 `ssl` decrypts one record per call, and releases the GIL in every call. Here, OpenSSL's buffering BIO (an I/O filter)
 repeats the read in C, and calls for little data keep the GIL.
+
+`ssl` does not expose a connection's OpenSSL object, so this module reads that pointer from CPython's object. If the
+object's layout is unknown, the connection uses `ssl` alone.
+
+Kernel TLS would need a kernel module and Python 3.12. A loop in the C extension would need the same pointer, and would
+not help installations without a compiler. The OpenSSL inside `cryptography` has only private bindings.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ proposing a command that needs a feature, the caller therefore calls `require`.
 Nodes report their features when they connect (`announcement`), and the metadata group records each report. Once a
 feature is in use, the transport rejects any node that lacks it. Each optimizer and codec is a feature too, under its
 own name. The names are sent to peers and stored on disk, so they must never change.
+
+Features are separate from the digests in `known_answers.py`, so that testing for a feature does not import the
+self-check. A feature without arithmetic needs a name in `COMMAND_FEATURES`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Keeps a server's threads from preempting each other while many blocks are in flight (docs/adr/0093).
+"""Keeps a server's threads from preempting each other while many blocks are in flight.
 
 Linux prefers a thread that has just been woken. If no core is free, that thread displaces the one that woke it, and
 then waits for the GIL which that one holds. With `SCHED_BATCH`, the waker first finishes its batch. The threads keep

@@ -5,6 +5,9 @@ immediately instead of queueing behind each other. With `allow_stale`, any survi
 
 A background thread asks for a confirmation once per second. It ends the outage, and measures the staleness: a handle
 never goes back, so its rows are at least as new as its last confirmation.
+
+Failing at the first missing confirmation would drop requests in every election. Serving expired rows from the cache
+would mix rows of unknown age with those whose age is reported.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ omit the rows that already have that push (`applied_rows.py`).
 
 For example, two parts with the clocks (5, 3) and (4, 3) become one part with (4, 3). Rank 0 repeats its step 4, but
 only for the rows of the second part.
+
+Clocks per hash bucket would let the servers omit those rows, but would cost every push for a rare event. Repeating a
+backup until it has no half push never ends if a worker has died.
 """
 
 from __future__ import annotations

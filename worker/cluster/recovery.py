@@ -6,6 +6,8 @@ per group, so that a call can ignore the groups that it does not need.
 
 A group whose leader only this client cannot reach is not blocked. Its followers keep applying entries, but none of that
 brings this client's calls nearer to their end. Neither does another group's progress, for a call that needs both.
+
+A longer default timeout would not do, because no value fits every model, and a wrong address would be reported late.
 """
 
 from __future__ import annotations

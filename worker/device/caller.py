@@ -6,6 +6,10 @@
 
 CUDA keeps the current device and streams per thread. Code that runs on the caller's thread therefore needs only
 `on_gpu`. Code that runs on another thread needs a `Caller`, which takes the place of the caller's thread there.
+
+Copying every argument on the caller's thread would be simpler, but would read `initial=` on all ranks and at every
+restart, although only one client sends it. `with stream:` is not used, because it forgets `Stream.use()` before CuPy
+14.3.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 CuPy has one package per major version of CUDA. They overwrite each other's files, so a hint must never add a second
 one. This module imports neither CuPy nor PyTorch, and does not initialize CUDA.
+
+No single extra fits both a CUDA 12 driver and a current PyTorch, so `gpu` is for CUDA 12 and `gpu-cuda13` for CUDA 13.
+Moving `gpu` to CUDA 13 would add a second CuPy to existing environments, and would drop older drivers and the V100.
+`gpu-cuda13` names NVIDIA's libraries itself, because CuPy's `ctk` extra pins a cuBLAS that conflicts with PyTorch.
 """
 
 from __future__ import annotations

@@ -9,6 +9,10 @@ for a caller that needs each tensor on the host as early as possible.
 `take` either returns the complete gradient or raises, so nothing of a step is sent if the device fails. A bucket's
 memory is overwritten only after its last copy has finished. The caller's arrays are kept alive until they have been
 read.
+
+The host never waits once per tensor, as it would with CuPy's `get()`, because the GPU would then be idle hundreds of
+times per step. Page-locking the buffers that the network uses would save one copy. It would also lock the frozen
+parameters, and let a pull overwrite weights that a stream still reads.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Unlocking memory may wait for all work on the GPU. `close` therefore does it at a moment that the user has chosen.
 Otherwise, the garbage collector would do it in the middle of unrelated code.
+
+The host memory is ordinary memory that `cudaHostRegister` locks, so results that refer to it stay valid after `close`.
+Freeing memory from `cudaHostAlloc` would leave dangling arrays.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ its record in its own log entry (Y7 one-entry-per-push).
 
 Elastic training may finish a step without the rank, so a later step proves nothing there. A second record, without a
 batch, then confirms each push.
+
+Servers, checkpoints and backups already keep such records. If the position were a field of the push, a restarted worker
+would have to ask every group, and commands, snapshots and checkpoints would need new formats.
 """
 
 from __future__ import annotations

@@ -11,6 +11,9 @@ that. After a read that was not confirmed, the handle therefore uses the next of
 1. Any replica reads the rows, and a second one reports its state.
 2. If the tables have one part, its leader reads the rows, and a second replica reports its state.
 3. Any replica reads the rows after it has asked the leaders for a read index.
+
+A connection carries one lookup at a time. Several would need a thread that hands each response to its caller, which
+costs more than a connection per concurrent lookup.
 """
 
 from __future__ import annotations

@@ -2,6 +2,10 @@
 
 `Tensors` holds weights or gradients as named arrays. The arrays are views of one flat buffer, so the client can send
 and receive them without another copy.
+
+`Tensors` overrides no method of `dict`. Instead, each call checks that the entries are still the original views, and
+otherwise treats the argument as any other mapping. Copying into the buffer on assignment would lose an entry when a
+script swaps two.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ Invariants:
 * Payloads are loaded for at most one request per follower at a time.
 * A request is dropped if too many requests are waiting, or if a snapshot or another leader has replaced its entries.
   The consensus core treats this like a lost message, and sends the entries or a snapshot again.
+
+Applied entries leave memory, because the log is several times larger than the state. More frequent snapshots would
+multiply disk writes instead, and asynchronous reads inside the core would add states for every peer.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ quorum, and looks normal. The fastest peer is no measure either, because one ser
 A node has therefore *declined* only if it is slower than both its own record and its fastest peer. For example, three
 disks have stored 400 MB/s, and two of them fall to 50 MB/s. Both have declined by a factor of 8. If the third disk
 falls too, or if the two never were faster, there is no decline.
+
+The record is not stored, because a directory may move to other hardware between two starts.
 """
 
 from __future__ import annotations

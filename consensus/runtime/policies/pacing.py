@@ -7,6 +7,9 @@ released before the follower had received that snapshot.
 
 The follower's verdict decides whether the leaders wait for it at all. A follower that they do not wait for is *left
 behind*.
+
+Stopping until a follower has caught up would stall training at every restart. The limit for waiting is a ratio,
+`--slowdown-max`, because operators can choose it without knowing the size of a model.
 """
 
 from __future__ import annotations

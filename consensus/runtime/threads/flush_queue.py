@@ -19,6 +19,8 @@ For example, the disk is full, and the queue holds commands of group 1, a vote o
 order. Only the vote of group 2 is written. The vote of group 1 must stay behind the commands of its own group.
 
 This module does no I/O, and its classes are not thread-safe.
+
+A second log for small appends would need no passing, but recovery and the disk budget would have to cover two logs.
 """
 
 from __future__ import annotations

@@ -7,6 +7,8 @@ A socket connects the keeper to `paramserver lock`, which holds the lock. The ke
 with one number. The first number is the command's process ID, or a negative errno if the command could not start. Each
 later number is a wait status of the command. If `paramserver lock` is killed, the socket closes and the keeper kills
 all descendants.
+
+A process group would not suffice, because `timeout` and `torchrun` leave it. Control groups would need privileges.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Removes a script's own pauses, such as validations, from the times on which stalls are measured (F6 own-time)."""
+"""Removes a script's own pauses, such as validations, from the times on which stalls are measured (F6 own-time).
+
+Subtracting the step times of a run without faults would not work. A periodic checkpoint falls on other steps there, and
+the noise of a long validation exceeds most stalls.
+"""
 
 from __future__ import annotations
 

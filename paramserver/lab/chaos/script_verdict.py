@@ -1,4 +1,9 @@
-"""Judges a user's script: checks its restarts, and compares its weights with those of runs without faults."""
+"""Judges a user's script: checks its restarts, and compares its weights with those of runs without faults.
+
+The faults come first, because only then is the number of steps known. One run without faults follows. A second follows
+only after a difference, and tells a script that is not deterministic from one that resumes wrongly. The former can
+pass, because most GPU jobs are not deterministic, and their stalls are still valid.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,10 @@ describing the model as it was opened, so the caller's buffers stay valid. Only 
 
 The copy includes every update of the old model, and a replica serves it only once it is complete. A read therefore
 cannot go back in time when it moves.
+
+A restore also replaces the model, but takes a reader back in time, so it must remain visible. The metadata group
+therefore records each model's `origin`: the oldest model from which it descends by changes and divisions alone.
+Comparing steps or specs could not tell a division from the load of a checkpoint of the same step.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Finds out how a script left a loop over one of our generators. Python closes the generator in every case."""
+"""Finds out how a script left a loop over one of our generators. Python closes the generator in every case.
+
+A call such as `model.finish()` would need no such inspection, but it is easy to forget, and a worker can fail just
+before it.
+"""
 
 from __future__ import annotations
 

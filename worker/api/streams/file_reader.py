@@ -5,7 +5,11 @@ fewest files claims a new one. That rank stores the claim in its ledger, then re
 another has it. Of two ranks that claim one file, at least one therefore sees the other before it has read anything.
 
 Only the open files are in the position. A file is closed once the ledger has its offset, so a batch costs the same
-however many files the directory has. docs/adr/0146-files-are-identified-by-their-contents.md has the alternatives.
+however many files the directory has.
+
+A file is identified by its contents. Inode numbers change with `copytruncate`, are reused after a deletion, and differ
+among the machines that mount an object store. A watermark of names or modification times would silently pass a file
+that arrives late. A hash of the name would spread four files evenly over four ranks in only 9% of the cases.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ Each message is a JSON list on one line. An incarnation is one run of all worker
 - `failed CODE CAUSE`, `finished` or `stopping CAUSE` when its workers fail, succeed or receive a stop signal.
 
 The coordinator sends `start INCARNATION RESTARTS PORT`, `kill RESTARTS CAUSE`, `stop CAUSE` and `end CODE CAUSE`.
+
+Coordinating each restart through the servers would wait for polls and leases, and would fail while the servers are
+unreachable. A store as in torchrun would make the launcher import PyTorch, in the workers' version.
 """
 
 from __future__ import annotations

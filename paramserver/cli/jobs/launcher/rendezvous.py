@@ -18,7 +18,9 @@ machine's node rank (its number in the job).
 - With --restart-together, node rank 0 publishes the address of its `coordinator` by holding the lock
   `JOB.at HOST PORT TOKEN`.
 
-See docs/adr/0047-one-launcher-per-machine.md for the design (J7 separate-launches).
+A launcher supervises only its own machine, because a master would be a single point of failure (J7 separate-launches).
+Workers start without waiting for all machines, which would block elastic training. The agent is a separate process,
+because gRPC starts threads and the launcher forks.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 A *fact* is one change of one key in a table or tensor: a counted event, a written row or a deleted row. No key has two
 facts. A read therefore shows a set of facts, and a history is linearizable if each read shows all facts that were
 known when it began, and no fact that was never sent.
+
+A general linearizability checker would need an exponential search, and could not name a lost event. With counters that
+many events share, a lost event and a doubled one would cancel out.
 """
 
 from __future__ import annotations

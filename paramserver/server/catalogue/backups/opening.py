@@ -2,6 +2,9 @@
 
 The first command that registers a node also records whether the cluster is closed. No later command can close it, so
 `--start-closed` has no effect on an existing cluster.
+
+The servers enforce this, because an orchestrator restarts servers and workers together. Closed servers are still ready
+and pass `health`, because scripts and rollouts wait for both before they restore.
 """
 
 from __future__ import annotations

@@ -6,6 +6,8 @@ each renewal. Renewals are not written to the Raft log.
 After a successful renewal, the holder assumes that it has the lock for another lease period. A deposed leader could not
 guarantee that, so the leader confirms its leadership with a quorum before each renewal. Nor can the leader guarantee it
 after proposing the end of the claim, so it rejects renewals from then on.
+
+These leases are separate from those of ranks. A rank's renewal needs no quorum, because every push is checked.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 A lock is a queue of claims, and the first claim holds the lock (L1 one-holder). A claim gets its fencing token when it
 joins the queue, so each holder has a higher token than the previous one (L3 rising-tokens). For a barrier, only the
 highest step that was passed is stored, with its job. All values are immutable, and the functions are pure.
+
+Fencing tokens start at the clock, and then only count, because a backup cannot know the tokens that were issued after
+it. A fixed gap would repeat tokens when one backup is restored twice. Reading the clock for every token would let one
+wrong clock push them years ahead.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 The client repeats its request until the response reports `settled`, meaning that nothing is left to do. Each request
 first simulates all remaining rounds, so a rebalance that cannot finish is rejected before it changes anything. All
 functions are pure.
+
+No plan is stored. A plan in the log would continue without the client, but would need new commands, a new snapshot
+format and rules for a plan that has become wrong. Sizes come from the models' specs and not from measurements, so a dry
+run shows the moves that are then made.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Opens and ends the streams of a group's leader, and routes each run to its model's `ModelPushes`.
 
 A stream's first frame (`Hello`) names its model, view, rank and lease, so these are checked once per stream.
+
+A stream stays open across views while its lease is unchanged (S8). If each claim of a rank ended all streams, starting
+n workers would cost about n * n / 2 connections and gradients.
 """
 
 from __future__ import annotations

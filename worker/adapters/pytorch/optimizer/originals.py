@@ -1,7 +1,10 @@
 """Keeps a `DistributedOptimizer` and the script's original optimizers on one set of groups and one state.
 
-The originals own both, and the wrapper's attributes are views of them. See
-docs/adr/0062-the-wrapper-hides-no-state.md.
+The originals own both, and the wrapper's attributes are views of them.
+
+If the state on the servers looked empty, scripts and libraries that read, reset, save or load it would succeed with
+wrong results. It is therefore downloaded on first use, and the next step rejects any change to that copy. Raising on
+every use would break Lightning and Accelerate, and a restart could not repeat an uploaded change exactly once.
 """
 
 from __future__ import annotations

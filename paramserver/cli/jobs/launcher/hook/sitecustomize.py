@@ -4,13 +4,17 @@ A warm restart skips the slow import of libraries such as PyTorch. A running wor
 in a file, which is called the record. The launcher then starts a spare process with the same command, called the
 standby. The standby imports the recorded libraries and waits inside this module. When the worker fails, the standby (or
 a fork of it) returns from this module, and the interpreter runs the script as usual. `launcher/standby.py` is the
-launcher's side, and docs/adr/0046-warm-restarts.md explains the design.
+launcher's side.
 
 A standby never executes any of the user's modules. Before the script runs, this module removes its own directory from
 the module search path and unsets PARAMSERVER_HOOK. The script and its subprocesses therefore see neither.
 
 The worker may use a different interpreter from the launcher, and the user's modules may shadow the standard library.
 This file therefore imports only modules that are built in or already loaded.
+
+Each rank has its own standby, because a library may read `RANK` at import. Parsing the script instead of recording its
+imports would miss lazy ones, and running it with `runpy` would change its command line and tracebacks. A standby
+imports at normal priority, because `nice` cannot be undone without privileges.
 """
 
 import _thread

@@ -1,11 +1,14 @@
 """Implements the "paramserver" backend of `torch.distributed`, which lets one rank restart while the others continue.
 
 The servers store the inputs of every collective call, so a restarted rank that repeats a call gets the original result.
-See docs/adr/0049-collectives-are-named-by-their-place.md.
 
 - `backend`: The process group that PyTorch calls.
 - `exchange`: Sends the tensors of a call through the servers.
 - `places`: Gives each call a key that stays the same after a restart.
+
+gloo and NCCL match calls by their order, which no longer holds when one rank restarts and skips most of its loop. A
+counter in the tracked state would not cover the code that runs before that state is restored. The call stack alone
+cannot name a call either, because ranks may reach one barrier from different branches.
 """
 
 from __future__ import annotations

@@ -5,7 +5,10 @@ before `step()`, a faster rank's final gradient can meet a slower rank's early o
 disagreement, so they report a *conflict* to all ranks and apply nothing.
 
 Each rank then stores its final hyperparameters in a record, and sends its step again. It raises the servers' error only
-if another rank has stored different ones. See docs/adr/0111-early-gradients-are-only-an-optimization.md.
+if another rank has stored different ones.
+
+The leader cannot simply wait for a sum with matching hyperparameters. With clipping, a rank releases only complete
+sums, so a real disagreement would wait forever. Counting conflicts fails too, because the ranks see different numbers.
 """
 
 from __future__ import annotations

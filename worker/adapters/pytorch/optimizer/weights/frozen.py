@@ -3,6 +3,9 @@
 All ranks must have the same values for these parameters. The model's spec therefore contains a *mark* for each one,
 which is a digest of its name, shape and values. The marks are stored as aliases (additional names) of the model's first
 tensor. Each rank compares its own marks with the stored marks once, when it opens the model.
+
+By default, the servers do store frozen parameters. When an optimizer is created, a frozen base model cannot be told
+from an EMA teacher, a layer that is unfrozen later or an unseeded layer, and those rely on the servers' copy.
 """
 
 from __future__ import annotations

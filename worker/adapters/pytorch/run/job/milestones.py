@@ -2,6 +2,9 @@
 
 That moment is within an iteration, so a restart does not resume from such a version. If the weights are still the same
 at the next boundary, the names move to that boundary's version, from which a fork or a rollback continues exactly.
+
+Uploading only when the loop ends would lose the milestone if the process is killed. Resuming from such a version would
+silently skip the rest of the iteration, such as a scheduler's step.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Opens the version with which a job begins, on all ranks together. This writes nothing to the storage."""
+"""Opens the version with which a job begins, on all ranks together. This writes nothing to the storage.
+
+A job takes over the run only when it begins to train. Otherwise, a script that is started to evaluate, or with a
+setting that is rejected, would end the running job. An argument for read-only use would not cover the second case.
+"""
 
 from __future__ import annotations
 

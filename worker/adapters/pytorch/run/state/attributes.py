@@ -2,6 +2,9 @@
 
 A flag or a size may record a set-up that a version cannot contain, such as a new loss module. Attributes that changed
 together are therefore restored together or not at all. A value that every step changes is no part of a set-up.
+
+Omitting all attributes of such a module would lose its counters. A library's objects are not recreated from their
+attributes, because they may own threads, files or native memory.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Each rank has two *slots*, which it fills in turn. An upload reads from a slot too. A slot is a file with two
 `places`: one for this rank's share, and one for the mirror of the same copy from the previous machine.
+
+Mirrors are sent over the run's gloo group. Copying a second share from DDP's replicas would need no network, but would
+double the pause and would not cover FSDP2. Parity across machines would make a restore read from every machine.
 """
 
 from __future__ import annotations
