@@ -3,7 +3,7 @@
 After its first new step, each rank stores some facts about itself on the servers. The facts are its command line, and
 the settings and data that its framework adapter reports. If a process opens a model that has already made steps, it
 compares its own facts with the stored facts. Comparing the initial weights is not enough, because many scripts do not
-seed them. `docs/guide/resuming.md` lists the rules.
+seed them. `docs/guide/libraries.md` lists the rules.
 
 A model name that is derived from the facts would silently restart a changed script from step 0. The launcher's restart
 count is no evidence, because the launcher also restarts a trial that was rejected.

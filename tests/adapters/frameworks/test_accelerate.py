@@ -27,7 +27,7 @@ KILLED_AT = 6
 
 
 def recipe() -> str:
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guide/accelerate.md").read_text(), re.DOTALL)
+    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs/guide/transformers.md").read_text(), re.DOTALL)
     (found,) = (block for block in blocks if "Accelerator()" in block)
     return found
 
