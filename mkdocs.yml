@@ -48,14 +48,13 @@ not_in_nav: |
 nav:
   - Start:
       - Home: README.md
-      - Overview and installation: repository/README.md
       - when-to-use.md
       - concepts.md
       - guarantees.md
-      - examples.md
+      - repository/examples/README.md
   - Train:
       - From the command line:
-          - guide/quickstart.md
+          - Install and start: repository/README.md
           - models.md
           - guide/launch.md
       - With NumPy or CuPy:
@@ -144,7 +143,6 @@ nav:
           - reference/errors.md
       - protocol.md
       - reference/commands.md
-      - glossary.md
       - stability.md
       - repository/CHANGELOG.md
   - Contributors' guide:
@@ -160,6 +158,7 @@ nav:
           - internals/publishing.md
           - internals/run.md
           - internals/native.md
+      - internals/glossary.md
       - invariants.md
       - formats.md
       - testing.md

@@ -1,9 +1,9 @@
-"""Runs the examples as docs/examples.md shows them, each in an empty directory, and stores their times and outputs.
+"""Runs the examples as examples/README.md shows them, each in an empty directory, and prints their times and outputs.
 
     python -m benchmarks.gallery [NAME ...]           the examples whose packages are installed
     python -m benchmarks.gallery --seeds [NAME ...]   the results of the workload examples with five seeds
 
-The commands use the `paramserver` that is installed for this interpreter. Stored rows of other examples are kept.
+The commands use the `paramserver` that is installed for this interpreter.
 The examples download nothing here, so first fetch the models of the Transformers examples with `hf download`.
 """
 
@@ -24,7 +24,6 @@ from typing import Any, NamedTuple
 from benchmarks.common import results
 from benchmarks.peers import isolation
 
-STORED = results.ROOT / "benchmarks/results/gallery.json"
 SEEDS = (1, 2, 3, 4, 5)
 PACKAGES = {"demo": "sklearn", "lab": "matplotlib"}
 """The module to look for, for extras whose module has a different name."""
@@ -42,8 +41,8 @@ TOPICS = {
 class Example(NamedTuple):
     """One example and its command.
 
-    `arguments` may use `$PARAMSERVER_SERVERS`. `result` is a regular expression for the output line that the page
-    shows.
+    `arguments` may use `$PARAMSERVER_SERVERS`. Links in `summary` are relative to docs/. `result` is a regular
+    expression for the output line that has the result.
     """
 
     name: str
@@ -134,8 +133,7 @@ def run(example: Example) -> dict[str, Any]:
         seconds = time.monotonic() - began
         if done.returncode:
             sys.exit(f"{example.command} exited with {done.returncode}:\n{done.stdout[-2000:]}{done.stderr[-4000:]}")
-        if (plot := Path(directory, "maddpg.png")).exists() and not example.arguments:
-            shutil.copy(plot, results.ROOT / "docs/benchmarks")
+
     lines = [re.sub(r"^\[\d+\] ", "", line) for line in done.stdout.splitlines()]
     return {"seconds": round(seconds), "output": [line for line in lines if re.search(example.result, line)][-1]}
 
@@ -149,19 +147,17 @@ def seeded(invocation: str) -> list[dict[str, float]]:
     ]
 
 
-def section(example: Example, result: dict[str, Any] | None) -> str:
+def section(example: Example) -> str:
     needs = f" Extras: `{example.extras}`." if example.extras else ""
-    # Other outputs are digests and single losses, which depend on the machine.
-    shown = result["output"] if result and result["output"].startswith("result:") else ""
-    output = f"\n\n```text\n{shown}\n```" if shown else ""
-    link = f"[Source](../{example.path.relative_to(results.ROOT)})."
-    return f"### {example.name}.py\n\n{example.summary}{needs} {link}\n\n```sh\n{example.command}\n```{output}"
+    summary = example.summary.replace("](", "](../docs/")
+    link = f"[Source]({example.path.parent.name}/{example.path.name})."
+    return f"### {example.name}.py\n\n{summary}{needs} {link}\n\n```sh\n{example.command}\n```"
 
 
-def page(stored: dict[str, Any]) -> str:
+def page() -> str:
     topics = {directory: [f"## {heading}"] for directory, heading in TOPICS.items()}
     for example in EXAMPLES:
-        topics[example.path.parent.name].append(section(example, stored["runs"].get(example.name)))
+        topics[example.path.parent.name].append(section(example))
     return "\n\n".join(text for sections in topics.values() for text in sections)
 
 
@@ -182,9 +178,6 @@ def main() -> None:
             continue
         result = seeded(invocation) if options.seeds else run(example)
         print(f"{invocation}: {result}", flush=True)
-        stored = results.stored("gallery")
-        stored["seeds" if options.seeds else "runs"][invocation] = result
-        results.save(stored, str(STORED))
 
 
 if __name__ == "__main__":

@@ -82,7 +82,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "run-large": lambda: run.large(stored("run")),
     "codecs": lambda: report.codecs(stored("codecs")),
     "export": lambda: export.table(stored("export")),
-    "gallery": lambda: gallery.page(stored("gallery")),
+    "gallery": gallery.page,
     "command-list": command_list,
     "options": options_table.table,
     **reference.BLOCKS,
@@ -91,7 +91,7 @@ BLOCKS: dict[str, Callable[[], str]] = {
 
 
 def pages() -> list[Path]:
-    return [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
+    return [ROOT / "README.md", ROOT / "examples/README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
 
 def written(text: str) -> str:

@@ -10,7 +10,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", ROOT / "CHANGELOG.md", ROOT / "benchmarks/README.md"]
-PAGES += [ROOT / "tests/README.md", ROOT / "tests/matrix.md"]
+PAGES += [ROOT / "tests/README.md", ROOT / "tests/matrix.md", ROOT / "examples/README.md"]
 PAGES += sorted((ROOT / "docs").rglob("*.md"))
 CODE = re.compile(r"```.*?```", re.DOTALL)
 

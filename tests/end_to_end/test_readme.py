@@ -14,12 +14,13 @@ import pytest
 import paramserver
 from paramserver.lab.cluster import Cluster, ReservedPorts
 
-README = (Path(__file__).resolve().parents[2] / "README.md").read_text()
+ROOT = Path(__file__).resolve().parents[2]
+README = (ROOT / "README.md").read_text()
 pytestmark = [pytest.mark.usefixtures("no_forks"), pytest.mark.timeout(180)]
 
 
-def block(language, containing):
-    return next(one for one in re.findall(rf"```{language}\n(.*?)```", README, re.DOTALL) if containing in one)
+def block(language, containing, page=README):
+    return next(one for one in re.findall(rf"```{language}\n(.*?)```", page, re.DOTALL) if containing in one)
 
 
 def shell(script, directory):
@@ -41,13 +42,25 @@ def shell(script, directory):
 
 
 def test_a_cluster_from_the_command_line_trains_two_workers(tmp_path):
-    """Only the ports and the number of steps differ from the README. Both workers end with the same weights."""
+    """Only the ports and the steps differ from the README. The workers agree, also after a server is killed."""
+    (stop,) = re.findall(r"To stop them afterwards, run `(.*?)`", README)
     with closing(ReservedPorts(3)) as ports:
-        script = re.sub(r"--steps \d+", "--steps 30", block("sh", "paramserver server"))
+        script = block("sh", "MEMBERS=") + block("sh", "kill -9") + f"{stop}; wait"
+        script = script.replace("--steps 500", "--steps 30").replace("--steps 1000", "--steps 60")
         script = re.sub(r"127\.0\.0\.1:710(\d)", lambda node: f"{ports.host}:{ports.numbers[int(node[1]) - 1]}", script)
-        output = shell(script + "kill %1 %2 %3; wait", tmp_path)
-    first, second = re.findall(r"done: 30 steps .* digest (\w+)", output)
-    assert first == second
+        output = shell(script, tmp_path)
+    for steps, before in (30, 0), (60, 30):
+        first, second = re.findall(rf"done: {steps} steps \({before} before this start\).* digest (\w+)", output)
+        assert first == second
+
+
+@pytest.mark.slow
+def test_the_first_page_of_the_manual_has_working_commands(tmp_path):
+    """Its fault benchmark is the README's, which another test runs."""
+    page = (ROOT / "docs/README.md").read_text()
+    assert block("sh", "chaos run", page) == block("sh", "chaos run")
+    output = shell(block("sh", "paramserver launch", page).replace("--steps 500", "--steps 30"), tmp_path)
+    assert output.count("done: 30 steps") == 2
 
 
 def test_the_script_trains_alone_and_on_two_workers(tmp_path, monkeypatch):

@@ -45,7 +45,7 @@ def environment() -> dict[str, str]:
     return {**os.environ, "PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1", "OPENBLAS_NUM_THREADS": "1"}
 
 
-@pytest.mark.parametrize("page", ["quickstart.md", "client.md", "diloco.md", "locks.md"])
+@pytest.mark.parametrize("page", ["client.md", "diloco.md", "locks.md"])
 def test_guide_code_blocks_run(page: str, cluster: Cluster, tmp_path: Path) -> None:
     """Each Python block runs as a script, with only the server addresses replaced, and exits with 0."""
     code_blocks = blocks(f"docs/guide/{page}")

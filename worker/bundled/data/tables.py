@@ -164,7 +164,7 @@ def _named_columns(path: Path, header: list[str]) -> _Columns:
     if len(matches) < _COLUMNS_MIN:
         raise InvalidArgument(
             f"data {path}: the bundled networks classify only images, but the header has no pixel0, pixel1, ...",
-            "for a table of other features, write your own training loop (docs/guide/quickstart.md)",
+            "for a table of other features, write your own training loop (docs/guide/client.md)",
         )
     prefix = Counter(match["prefix"] for match in matches.values()).most_common(1)[0][0]
     places = {
