@@ -157,6 +157,7 @@ nav:
           - internals/tables.md
           - internals/publishing.md
           - internals/run.md
+          - internals/adapters.md
           - internals/native.md
       - internals/glossary.md
       - invariants.md

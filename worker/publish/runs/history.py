@@ -25,7 +25,7 @@ class Version:
     Attributes:
         step: The number of completed steps.
         size: The size in bytes.
-        time: When it was stored, in seconds since 1970, or None if release 0.5.0 stored it.
+        time: When it was stored, in seconds since 1970, or None if the version does not record that.
         digest: The xxh3-128 hash of its manifest, in hexadecimal.
         path: Its subdirectory in the run's directory. It is empty for a version on the servers.
         names: Its milestone names, which keep it from expiring.
