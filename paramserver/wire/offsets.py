@@ -1,6 +1,6 @@
 """The offsets that `Model.stream` stores as the position of each push (S28 partitions).
 
-A rank's position never lowers an offset, and drops only a file whose offset is in a ledger (`known_files.py`). The
+A rank's position never lowers an offset, and drops only a file whose offset is in a ledger (`KnownFile`). The
 offset of a partition is therefore the highest one in any position or ledger, whichever ranks have read it.
 `paramserver model show` and the metrics report the partitions that the positions have.
 """

@@ -28,7 +28,6 @@ from paramserver.numerics.tables.keys import member_numbers
 from paramserver.numerics.tables.pages import Page
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import FLOAT, float32
-from paramserver.wire.known_files import FILES_KEY
 from paramserver.wire.offsets import OFFSETS_KEY
 from paramserver.wire.records import POSITION_KEY
 from paramserver.worker.checkpoint import resize
@@ -46,6 +45,7 @@ from paramserver.worker.push.initial_values import RunInThread
 from paramserver.worker.tables.applied_rows import APPLIED_KEY
 from paramserver.worker.tables.edits import RowEditor
 from paramserver.worker.tables.loading import RowLoader, pages_of
+from paramserver.worker.types.known_files import FILES_KEY
 
 log = logging.getLogger("paramserver")
 

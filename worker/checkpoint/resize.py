@@ -16,13 +16,21 @@ from paramserver.errors import FailedPrecondition
 from paramserver.model import clocks
 from paramserver.model.clocks import Clocks
 from paramserver.wire import offsets
-from paramserver.wire.known_files import FILES, FILES_KEY, KnownFile, Ledger, claimants, files_by_rank, ledgers_in
 from paramserver.wire.offsets import OFFSETS_KEY, Partition, Progress
 from paramserver.wire.records import POSITION_KEY, STATE_BYTES_MAX, TRACKED_KEY, Record
 from paramserver.worker import plain_data
 from paramserver.worker.checkpoint.contents import Checkpoint, padded
 from paramserver.worker.checkpoint.half_pushes import applied_rows
 from paramserver.worker.tables.applied_rows import APPLIED_KEY
+from paramserver.worker.types.known_files import (
+    FILES,
+    FILES_KEY,
+    KnownFile,
+    Ledger,
+    claimants,
+    files_by_rank,
+    ledgers_in,
+)
 
 log = logging.getLogger("paramserver")
 

@@ -14,10 +14,10 @@ import pytest
 import paramserver
 from paramserver import Change, FileSource, errors
 from paramserver.lab.simulation.unattended.programs import sleep
-from paramserver.wire.known_files import claimants
 from paramserver.wire.offsets import Progress
 from paramserver.worker.api.streams import directory, file_reader, files, reader, stored
 from paramserver.worker.checkpoint import resize
+from paramserver.worker.types.known_files import claimants
 from tests.process.online_helpers import COMPAT
 from tests.sampling import sample
 from tests.simulation.counted_events import MemorySource, counter, push, train

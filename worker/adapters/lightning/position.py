@@ -11,7 +11,7 @@ import torch
 from paramserver.errors import FailedPrecondition
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState
 from paramserver.worker.adapters.pytorch.resume.random_state import set_random_state
-from paramserver.worker.tracking.objects import State
+from paramserver.worker.tracking import State
 
 
 class DataPosition:

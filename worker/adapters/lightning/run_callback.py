@@ -32,8 +32,7 @@ from paramserver.worker.adapters.pytorch.run.state import changes
 from paramserver.worker.adapters.pytorch.run.state.capture import blob_keys
 from paramserver.worker.adapters.pytorch.run.state.state import ACCEPT, check_resized
 from paramserver.worker.api.client.client import Client
-from paramserver.worker.tracking.nested import tensors_in
-from paramserver.worker.tracking.objects import State
+from paramserver.worker.tracking import State, tensors_in
 
 log = logging.getLogger("paramserver")
 

@@ -24,7 +24,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from paramserver.errors import Gone
-from paramserver.wire.known_files import FILES, KnownFile, Ledger, claimants, files_by_rank, partition_of
 from paramserver.wire.offsets import Offsets, Partition, Progress, in_order, owner
 from paramserver.worker.api.streams import reader
 from paramserver.worker.api.streams.directory import File, mark_at
@@ -32,6 +31,7 @@ from paramserver.worker.api.streams.files import FileSource, Tracking, no_line_a
 from paramserver.worker.api.streams.reader import SKIP_EXPIRED, BatchReader
 from paramserver.worker.api.streams.stored import Ledgers
 from paramserver.worker.concurrency.user_threads import run_in_thread
+from paramserver.worker.types.known_files import FILES, KnownFile, Ledger, claimants, files_by_rank, partition_of
 
 log = logging.getLogger("paramserver")
 

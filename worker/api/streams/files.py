@@ -14,12 +14,12 @@ from pathlib import Path
 from typing import BinaryIO, Self
 
 from paramserver.errors import FailedPrecondition, Gone, InvalidArgument, ParameterServerError, Unavailable
-from paramserver.wire.known_files import KnownFile, partition_of
 from paramserver.wire.offsets import Offsets, Partition
 from paramserver.worker.api.streams.directory import Directory, File, Listing, mark_at
 from paramserver.worker.api.streams.patience import RETRY_S, Patience
 from paramserver.worker.api.streams.survey import Survey
 from paramserver.worker.transport.retry import check_timeout
+from paramserver.worker.types.known_files import KnownFile, partition_of
 
 log = logging.getLogger("paramserver")
 

@@ -12,13 +12,13 @@ from paramserver.errors import FailedPrecondition
 from paramserver.model import clocks
 from paramserver.model.spec import STEP_MAX
 from paramserver.wire import offsets
-from paramserver.wire.known_files import FILES_KEY, Ledger, ledgers_in
 from paramserver.wire.offsets import OFFSETS_KEY, Progress
 from paramserver.wire.records import POSITION_KEY, Record
 from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.concurrency.user_threads import run_in_thread
 from paramserver.worker.concurrency.within import within
 from paramserver.worker.push.engine import Engine
+from paramserver.worker.types.known_files import FILES_KEY, Ledger, ledgers_in
 
 T = TypeVar("T")
 

@@ -6,9 +6,9 @@ import math
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
-from paramserver.wire.known_files import KnownFile, partition_of
 from paramserver.wire.offsets import Mark, Partition
 from paramserver.worker.api.streams.directory import HEAD_BYTES_MAX, File, Head, Listing, digest, head_in
+from paramserver.worker.types.known_files import KnownFile, partition_of
 
 
 class Survey:

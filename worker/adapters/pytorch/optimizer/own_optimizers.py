@@ -28,7 +28,7 @@ from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import
 from paramserver.worker.adapters.pytorch.resume.snapshot import NO_LIMIT, Snapshot, difference, placed
 from paramserver.worker.api.client.client import Client
 from paramserver.worker.api.model.model import Model
-from paramserver.worker.tracking.nested import leaves, mapped
+from paramserver.worker.tracking import leaves, mapped
 
 _PARAMETERS = ("params", "param_names")
 _BASE_ATTRIBUTES = {*vars(torch.optim.SGD([torch.zeros(1)])), *internals.OPTIMIZER_FLAGS}

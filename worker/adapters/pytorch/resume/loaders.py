@@ -35,9 +35,7 @@ from paramserver.worker.adapters.pytorch.resume.records import LoaderRecord, Ori
 from paramserver.worker.adapters.pytorch.resume.snapshot import digests_of
 from paramserver.worker.adapters.pytorch.resume.sources import Sources, is_askable, is_hugging_face
 from paramserver.worker.adapters.pytorch.resume.workers import Workers, intercept, is_torchdata
-from paramserver.worker.tracking.nested import tensors_in
-from paramserver.worker.tracking.objects import State, Stateful
-from paramserver.worker.tracking.values import Encoder, restore
+from paramserver.worker.tracking import Encoder, State, Stateful, restore, tensors_in
 
 log = logging.getLogger("paramserver")
 

@@ -20,9 +20,7 @@ from paramserver.worker.adapters.pytorch.common.process_group import local_part
 from paramserver.worker.adapters.pytorch.resume.random_state import random_state
 from paramserver.worker.adapters.pytorch.resume.snapshot import digests_of
 from paramserver.worker.probe import StepProbe, adapted
-from paramserver.worker.tracking.nested import leaves
-from paramserver.worker.tracking.objects import ObjectState
-from paramserver.worker.tracking.values import NAMESPACES, accessors
+from paramserver.worker.tracking import NAMESPACES, ObjectState, accessors, leaves
 
 
 class Probe(StepProbe):

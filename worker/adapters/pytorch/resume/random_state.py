@@ -11,9 +11,7 @@ from typing import Any
 
 import torch
 
-from paramserver.worker.tracking.generators import global_state, set_global_state
-from paramserver.worker.tracking.objects import State, Stateful
-from paramserver.worker.tracking.values import HOST_GENERATORS
+from paramserver.worker.tracking import HOST_GENERATORS, State, Stateful, global_state, set_global_state
 
 GENERATORS = (torch.Generator, *HOST_GENERATORS)
 

@@ -9,7 +9,7 @@ from typing import Any
 from torch.utils.data import DistributedSampler
 
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState
-from paramserver.worker.tracking.objects import State
+from paramserver.worker.tracking import State
 
 log = logging.getLogger("paramserver")
 

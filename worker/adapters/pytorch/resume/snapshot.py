@@ -28,7 +28,7 @@ from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.common.fingerprint import fingerprint, fingerprints
 from paramserver.worker.adapters.pytorch.common.staging import copy_to_host, to_host
 from paramserver.worker.device.arrays import check_plain
-from paramserver.worker.tracking.nested import TENSOR, leaves, mapped
+from paramserver.worker.tracking import TENSOR, leaves, mapped
 
 NO_LIMIT = 1 << 62
 _LENGTH = struct.Struct("<Q")

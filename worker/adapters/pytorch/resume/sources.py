@@ -21,7 +21,7 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Sampler
 from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.resume.random_state import GENERATORS, random_state_kept
 from paramserver.worker.adapters.pytorch.resume.records import SourcesRecord
-from paramserver.worker.tracking.values import Encoder, accessors, has_state_dict, restore
+from paramserver.worker.tracking import Encoder, accessors, has_state_dict, restore
 
 _INDICES_MAX = 1 << 21
 _DETERMINISTIC = (

@@ -30,8 +30,7 @@ from paramserver.worker.adapters.pytorch.resume.frames import Loop, instructions
 from paramserver.worker.adapters.pytorch.resume.loaders import Pass, base_loader
 from paramserver.worker.adapters.pytorch.resume.random_state import GENERATORS
 from paramserver.worker.adapters.pytorch.resume.samples import is_readable, sample
-from paramserver.worker.tracking.objects import ObjectState
-from paramserver.worker.tracking.values import has_state_dict, is_home_made
+from paramserver.worker.tracking import ObjectState, has_state_dict, is_home_made
 
 log = logging.getLogger("paramserver")
 

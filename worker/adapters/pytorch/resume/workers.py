@@ -27,7 +27,7 @@ from paramserver.worker.adapters.pytorch.resume.random_state import (
     random_state_of,
     set_host_random_state,
 )
-from paramserver.worker.tracking.objects import State, Stateful
+from paramserver.worker.tracking import State, Stateful
 
 log = logging.getLogger("paramserver")
 

@@ -34,8 +34,7 @@ from paramserver.worker.adapters.pytorch.optimizer.state.shared_state import Sha
 from paramserver.worker.adapters.pytorch.optimizer.state.tracking import Tracker
 from paramserver.worker.adapters.pytorch.resume.snapshot import Snapshot, array_bytes, digests_of, placed
 from paramserver.worker.api.model.model import Model
-from paramserver.worker.tracking.nested import leaves, tensors_in
-from paramserver.worker.tracking.objects import ObjectState, State
+from paramserver.worker.tracking import ObjectState, State, leaves, tensors_in
 
 log = logging.getLogger("paramserver")
 

@@ -17,7 +17,7 @@ from paramserver.worker.adapters.pytorch.optimizer.state.carried import CarriedG
 from paramserver.worker.adapters.pytorch.optimizer.state.tracked_loader import TrackedLoader
 from paramserver.worker.adapters.pytorch.optimizer.weights.module_weights import ModuleWeights
 from paramserver.worker.adapters.pytorch.resume.loaders import Pass
-from paramserver.worker.tracking.objects import ObjectState, State, Stateful
+from paramserver.worker.tracking import ObjectState, State, Stateful
 
 _FIXED_KEYS = ("params", "param_names")
 

@@ -13,7 +13,7 @@ from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState, Pass
 from paramserver.worker.adapters.pytorch.resume.records import LoaderRecord
 from paramserver.worker.adapters.pytorch.resume.resizing import resized
 from paramserver.worker.adapters.pytorch.resume.workers import is_torchdata
-from paramserver.worker.tracking.objects import State
+from paramserver.worker.tracking import State
 
 log = logging.getLogger("paramserver")
 

@@ -25,7 +25,7 @@ from paramserver.worker import plain_data
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.resume.variables import attribute_mark, is_installed
 from paramserver.worker.adapters.pytorch.run.state.changes import Change, other_settings
-from paramserver.worker.tracking.values import existing, restore
+from paramserver.worker.tracking import existing, restore
 
 log = logging.getLogger("paramserver")
 

@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.process_group import is_distributed, wrappers_around
-from paramserver.worker.tracking.objects import State, Stateful
+from paramserver.worker.tracking import State, Stateful
 
 log = logging.getLogger("paramserver")
 

@@ -25,8 +25,7 @@ from paramserver.worker.device.arrays import bytes_of
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.contents import Bytes
 from paramserver.worker.publish.runs.manifest import Division, SeparatedDivision, StoredTensor
-from paramserver.worker.tracking.nested import TENSOR, replace_tensors, tensors_in
-from paramserver.worker.tracking.objects import ObjectState, State, Stateful
+from paramserver.worker.tracking import TENSOR, ObjectState, State, Stateful, replace_tensors, tensors_in
 
 K = TypeVar("K")
 Memory = Callable[[int, int, "torch.device | None"], "torch.Tensor | None"]

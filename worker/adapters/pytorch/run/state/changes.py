@@ -18,8 +18,7 @@ from typing import Any
 import torch
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
-from paramserver.worker.tracking.nested import leaves, mapped
-from paramserver.worker.tracking.objects import ObjectState, State, Stateful
+from paramserver.worker.tracking import ObjectState, State, Stateful, leaves, mapped
 
 log = logging.getLogger("paramserver")
 

@@ -11,7 +11,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.process_group import local_part
-from paramserver.worker.tracking.objects import State, Stateful
+from paramserver.worker.tracking import State, Stateful
 
 
 class Gradients(Stateful):

@@ -16,8 +16,7 @@ from paramserver.worker.adapters.pytorch.run.state.capture import blob_keys, che
 from paramserver.worker.adapters.pytorch.run.state.frozen import worth_storing
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs.manifest import StoredTensor
-from paramserver.worker.tracking.nested import tensors_in
-from paramserver.worker.tracking.objects import State, Stateful
+from paramserver.worker.tracking import State, Stateful, tensors_in
 
 _UNSUPPORTED = {
     "FullyShardedDataParallel": "use FSDP2's fully_shard",

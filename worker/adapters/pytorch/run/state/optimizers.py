@@ -10,7 +10,7 @@ import torch
 
 from paramserver.errors import InvalidArgument
 from paramserver.worker.adapters.pytorch.common.process_group import local_part
-from paramserver.worker.tracking.objects import State, Stateful
+from paramserver.worker.tracking import State, Stateful
 
 
 class OptimizerState(Stateful):

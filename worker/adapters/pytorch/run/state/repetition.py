@@ -12,8 +12,7 @@ from paramserver.worker.adapters.pytorch.common.process_group import local_part
 from paramserver.worker.adapters.pytorch.resume.loaders import LoaderState
 from paramserver.worker.adapters.pytorch.resume.random_state import GENERATORS, random_state, set_random_state
 from paramserver.worker.adapters.pytorch.resume.variables import contents
-from paramserver.worker.tracking.nested import mapped
-from paramserver.worker.tracking.objects import ObjectState, State, Stateful
+from paramserver.worker.tracking import ObjectState, State, Stateful, mapped
 
 
 class EpochOrigin(Stateful):

@@ -14,8 +14,7 @@ from paramserver.worker.adapters.pytorch.common.process_group import TorchGroup,
 from paramserver.worker.adapters.pytorch.run.state.capture import sharded_dims
 from paramserver.worker.publish.runs.manifest import StoredTensor, distinct_parts, overlap
 from paramserver.worker.publish.runs.reader import BATCH_BLOCKS, Blobs, RunReader, batches
-from paramserver.worker.tracking.nested import replace_tensors
-from paramserver.worker.tracking.objects import State
+from paramserver.worker.tracking import State, replace_tensors
 
 Call = Callable[[Coroutine[Any, Any, Any]], Any]
 """Runs a coroutine on the client's event loop, and returns its result."""

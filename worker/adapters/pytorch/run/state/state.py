@@ -30,9 +30,7 @@ from paramserver.worker.adapters.pytorch.run.state.modules import ModuleState, c
 from paramserver.worker.adapters.pytorch.run.state.optimizers import OptimizerState
 from paramserver.worker.adapters.pytorch.run.state.repetition import EpochOrigin, held, released
 from paramserver.worker.adapters.pytorch.run.state.restore import StoredState, TensorCover
-from paramserver.worker.tracking import missing
-from paramserver.worker.tracking.objects import ObjectState, State, Stateful
-from paramserver.worker.tracking.values import has_state_dict, is_home_made
+from paramserver.worker.tracking import ObjectState, State, Stateful, has_state_dict, is_home_made, missing
 
 log = logging.getLogger("paramserver")
 

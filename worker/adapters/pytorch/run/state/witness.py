@@ -17,8 +17,7 @@ from paramserver.worker.adapters.pytorch.resume.random_state import random_state
 from paramserver.worker.adapters.pytorch.resume.samples import is_readable
 from paramserver.worker.adapters.pytorch.run.state.gradients import Gradients
 from paramserver.worker.adapters.pytorch.run.state.results import CHANGE, GRADIENTS, Result, agree
-from paramserver.worker.tracking import missing
-from paramserver.worker.tracking.nested import tensors_in
+from paramserver.worker.tracking import missing, tensors_in
 
 log = logging.getLogger("paramserver")
 

@@ -28,7 +28,7 @@ from paramserver.worker.publish.export import write_file
 from paramserver.worker.publish.runs.manifest import StoredTensor, check_stages, distinct_parts
 from paramserver.worker.publish.runs.reader import Blobs, RunReader, warn_if_omitted
 from paramserver.worker.publish.runs.storage import UNSUPPORTED
-from paramserver.worker.tracking.nested import replace_tensors, tensors_in
+from paramserver.worker.tracking import replace_tensors, tensors_in
 
 EXTRA, FORMAT = ".run", 1
 SUFFIXES = (".pt", ".pth")
