@@ -35,6 +35,7 @@ class PushFrame:
     part: int = 0
     scalars: tuple[float, ...] = ()
     bundled: bool = False
+    want_times: bool = False
 
 
 @dataclass(kw_only=True)
@@ -83,6 +84,7 @@ def as_run(*frames: PushFrame) -> Run:
         part=first.part,
         scalars=first.scalars,
         bundled=first.bundled,
+        want_times=first.want_times,
     )
 
 

@@ -80,7 +80,7 @@ def test_verify_rejects_missing_or_corrupt_backup(
         (lambda saved: replace(saved, spec=replace(saved.spec, name="other")), "does not contain the trained model"),
         (lambda saved: replace(saved, rates=tuple((at, 0.1) for at in range(1025))), "1025 changes of the learning"),
         (lambda saved: replace(saved, rates=((1, -1.0),)), "invalid metadata"),
-        (lambda saved: replace(saved, records=(Record("tracked", 0, 0, bytes(2 << 20)),)), "exceeds"),
+        (lambda saved: replace(saved, records=(Record("tracked", 0, 0, bytes(17 << 20)),)), "exceeds"),
     ],
 )
 def test_verify_rejects_an_intact_file_that_no_cluster_would_load(backup_dir: Path, change: Any, cause: str) -> None:
