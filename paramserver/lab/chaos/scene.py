@@ -113,8 +113,23 @@ class Scene:
     def some_nodes(self, draw: Draw, count: int) -> list[int]:
         return sorted(draw.choice.sample(self.members(), count))
 
+    def holders(self, group: int) -> list[int]:
+        """Return the nodes that hold a group's replicas, beginning with its leader."""
+        leader = self.until(lambda: status.leader_of(self.answers(), group), f"a leader of group {group}")
+        state = leader.group(group)
+        assert state is not None
+        return [leader.node, *sorted({member.node for member in state.members} - {leader.node})]
+
     def majority(self, draw: Draw) -> list[int]:
-        return self.some_nodes(draw, len(self.members()) // 2 + 1)
+        """Return the smallest majority of the replicas of a random data group."""
+        holders = sorted(self.holders(draw.choice.choice(self.groups())))
+        return sorted(draw.choice.sample(holders, len(holders) // 2 + 1))
+
+    def minority(self, draw: Draw) -> tuple[int, list[int]]:
+        """Return a random data group and the largest minority of its replicas, beginning with its leader."""
+        group = draw.choice.choice(self.groups())
+        leader, *followers = self.holders(group)
+        return group, [leader, *draw.choice.sample(followers, len(followers) // 2 - 1)]
 
     def follower(self, draw: Draw) -> int:
         """Choose a random node, transfer all its leaderships away, and return it. `lead_again` undoes this."""

@@ -50,6 +50,7 @@ EVERY_KIND = (
     "lane_cut",
     "lane_one_way",
     "lane_trickle",
+    "kill_minority",
 )
 LASTING = ("filled_volume", "far_slower_disk", "disturbed_slow_disk", "cpu_quota")
 """Each of these kinds takes two minutes, so they run only if `--kinds` or a plan names them."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 TARGETS = {
-    "Server processes": "kill_leader kill_catalogue_leader kill_follower kill_majority kill_all pause_leader "
-    "stall_leader clock_jump",
+    "Server processes": "kill_leader kill_catalogue_leader kill_follower kill_minority kill_majority kill_all "
+    "pause_leader stall_leader clock_jump",
     "Disks": "bitflip_wal bitflip_snapshot fsync_error full_disk slow_disk wipe_disk",
     "One impaired leader": "filled_volume far_slower_disk disturbed_slow_disk cpu_quota",
     "Links between servers": "partition_leader partition_one_way partition_bridge clog_links black_hole loss delay "

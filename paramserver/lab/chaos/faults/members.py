@@ -22,8 +22,8 @@ def transfer_storm(scene: Scene, draw: Draw) -> Injection:
     scene.begins()
     for number in range(round(draw["transfers"])):
         group = choice.choice(groups)
-        leader = scene.leader_of(group)
-        target = choice.choice([node for node in scene.members() if node != leader and node != killed])
+        _, *followers = scene.holders(group)
+        target = choice.choice([node for node in followers if node != killed])
         dies = number == 1 and choice.random() < 1 / 3
         if not dies:
             scene.acts_now()
@@ -58,7 +58,7 @@ def membership_churn(scene: Scene, draw: Draw) -> Injection:
     scene.until_view(lambda view: (found := view.node(spare)) is not None and found.up, f"node {spare} to be up")
     moved, groups = [], scene.groups()
     for group in choice.sample(groups, min(len(groups), round(draw["moves"]))):
-        source = choice.choice([node for node in scene.members() if node != spare])
+        source = choice.choice(sorted(set(scene.holders(group)) - {spare}))
         scene.insist(move=pb.MoveReplica(group=group, from_node=source, to_node=spare))
         moved.append(group)
         if draw["kills"] >= 0.5:

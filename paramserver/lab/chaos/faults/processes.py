@@ -25,6 +25,21 @@ def kill_follower(scene: Scene, draw: Draw) -> Injection:
     scene.lead_again(node)
 
 
+@fault("kill_minority", rows=(1,), hold_s=(0.3, 0.7), ends_servers=True)
+def kill_minority(scene: Scene, draw: Draw) -> Injection:
+    """Kill as many replicas of a data group as it can lose, including its leader."""
+    group, nodes = scene.minority(draw)
+    scene.begins()
+    for node in nodes[1:]:  # Each kill waits for the process to exit. Meanwhile, the other targets must not vote.
+        scene.cluster.pause(node)
+    for node in nodes:
+        scene.cluster.kill(node)
+    yield f"node {nodes[0]}, leads group {group}" + "".join(f", and node {node}" for node in nodes[1:])
+    for node in nodes:
+        scene.cluster.start_server(node, wait=False)
+    scene.cluster.await_ready(nodes)
+
+
 @fault("kill_majority", rows=(3, 29), hold_s=(0.5, 1.5), during=During.WAITS, ends_servers=True)
 def kill_majority(scene: Scene, draw: Draw) -> Injection:
     nodes = scene.majority(draw)
