@@ -13,17 +13,17 @@ MANTISSA_BIT = 1 << 22
 
 def install(part):
     """`part` is "weights", or "slots" for the optimizer's state."""
-    update, pending = Shard.update, {(0, STEP)}
+    apply_pushes, pending = Shard.apply_pushes, {(0, STEP)}
 
-    def flip_and_update(shard, index, command):
-        if (command.block, command.step) in pending:
+    def flip_and_apply(shard, index, pushes):
+        if any((command.block, command.step) in pending for command, _ in pushes):
             pending.clear()
             values = shard.block_versions[index].weights if part == "weights" else shard.private[index].slots[0]
             values.flags.writeable = True
             values.view(np.uint32)[0] ^= MANTISSA_BIT
-        return update(shard, index, command)
+        return apply_pushes(shard, index, pushes)
 
-    Shard.update = flip_and_update
+    Shard.apply_pushes = flip_and_apply
 
 
 if __name__ == "__main__":
