@@ -1,8 +1,11 @@
 """`Model.stream` on a real server: the asyncio client, Kafka, `model show` and the metrics."""
 
 import asyncio
+import gzip
 import json
 import runpy
+import signal
+import sys
 import urllib.request
 from itertools import count
 from pathlib import Path
@@ -14,9 +17,11 @@ import paramserver
 from benchmarks.common.mock_kafka import MockKafka
 from paramserver import aio
 from paramserver.lab.cluster import Cluster, ServerOptions
+from tests.compat.archives import environment_of
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 from tests.simulation.counted_events import MemorySource, counter, miscounted, push
+from tests.simulation.counted_files import append, lines
 
 
 @pytest.fixture(scope="module")
@@ -81,6 +86,48 @@ def test_a_job_passes_through_the_loss_of_each_of_three_brokers(cluster):
             kafka.lead("clicks", partition, broker)
         batches.close()
         assert miscounted(client, MemorySource(next(numbers)), "failovers") == []
+
+
+COUNT_LINES = """
+import os, sys
+import numpy as np
+import paramserver
+
+servers, directory, rank, fatal = *sys.argv[1:3], *map(int, sys.argv[3:])
+with paramserver.connect(servers, timeout=100, session_file=f"{directory}/.session{rank}") as client:
+    options = {"initial": {"w": np.zeros(200)}, "optimizer": paramserver.sgd(1.0), "mode": paramserver.asp()}
+    model = client.model("upgraded", rank=rank, ranks=2, **options)
+    for number, batch in enumerate(model.stream(paramserver.FileSource(directory), batch_size=8, follow=False)):
+        events = np.array([int(line) for line in batch if len(line) == 5 and line.isdigit()], int)
+        model.push({"w": -np.bincount(events, minlength=200).astype(np.float32)}).result()
+        if number == fatal:
+            os.kill(os.getpid(), 9)
+"""
+
+
+@pytest.mark.timeout(300)
+def test_files_that_workers_of_the_previous_release_have_read_count_once(cluster, tmp_path):
+    """The old workers die with a backlog, also in a compressed file that they took for lines. Files then rotate."""
+
+    def run(release, fatal=-1):
+        command = [sys.executable, "-c", COUNT_LINES, cluster.endpoints, str(tmp_path)]
+        variables = environment_of(release) if release else {}
+        workers = [cluster.start_child(f"rank {one}", [*command, str(one), str(fatal)], variables) for one in (0, 1)]
+        for worker in workers:
+            assert worker.wait(100) == (0 if fatal < 0 else -signal.SIGKILL), worker.output()
+
+    for first, name in ((0, "0.log"), (40, "1.log"), (80, "app.log")):
+        append(tmp_path / name, lines(first, first + 40))
+    append(tmp_path / "old.log.gz", gzip.compress(b"noise\n" * 100, compresslevel=0, mtime=0))
+    run("47fa3cdd", fatal=2)
+    run(None)
+    append(tmp_path / "app.log", lines(120, 140))
+    (tmp_path / "app.log").rename(tmp_path / "app.log.1")
+    append(tmp_path / "app.log", lines(140, 170))
+    (tmp_path / "0.log").write_bytes(lines(170, 200))
+    run(None)
+    with paramserver.connect(cluster.endpoints, timeout=100) as client:
+        assert client.model("upgraded").pull()["w"].tolist() == [1] * 200
 
 
 def test_the_example_stops_at_a_stream_of_malformed_events(cluster, tmp_path, monkeypatch, caplog):

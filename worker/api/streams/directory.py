@@ -159,7 +159,7 @@ def _end_of_lines(descriptor: int, end: int) -> int:
 
 def _problem(start: bytes) -> str:
     if _PACKED.match(start):
-        return "is compressed; to read it, decompress it in another directory, and move the result here"
+        return "is compressed; unless its lines were read before, decompress it elsewhere, and move the result here"
     if start.startswith(_TABULAR):
         return "is a Parquet, Avro or Arrow file; convert it to lines"
     if start.startswith(_WIDE):

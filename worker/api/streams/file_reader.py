@@ -239,7 +239,8 @@ class FileReader(BatchReader):
             cause = f"{file.path} begins like {self._name(known.partition)}, but was truncated or rewritten"
             raise Gone(cause, "restore the file, or move it out of the directory")
         if (offset := self._offset_of(known.partition)) < known.end:
-            self._report_unread(known, offset)
+            if not self._files.survey.never_had_lines(known):
+                self._report_unread(known, offset)
             known = known._replace(offset=known.end)
             if known.partition in self._offsets:
                 self._offsets[known.partition] = known.end

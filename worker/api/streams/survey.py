@@ -49,6 +49,11 @@ class Survey:
         """A file that cannot be opened is neither found nor missing."""
         return known.partition not in self.found and known.name not in self.listing.failures
 
+    def never_had_lines(self, known: KnownFile) -> bool:
+        """Return whether the file is in another format. Release 0.12.0 stored offsets in such files too."""
+        file = self.listing.files.get(known.name)
+        return known.mark is None and file is not None and bool(file.problem)
+
     def _selected(self) -> Iterator[File]:
         return (one for one in self.listing.files.values() if one.selected and one.size and not one.problem)
 
