@@ -19,7 +19,8 @@ The first pair that is set applies, because srun may start one of the other laun
 def rank() -> int:
     """Return the rank of this process under `paramserver launch`, torchrun or Slurm's srun, and otherwise 0.
 
-    It needs no client, so a script can divide its data before it opens a model.
+    It needs no client, so a script can divide its data before it opens a model. If `paramserver launch` starts a
+    process group as one worker, as with `--process-group` or a nested torchrun, all its processes get that rank.
 
     Raises:
         InvalidArgument: The launcher's environment variables are invalid.

@@ -13,7 +13,6 @@ The commands need servers in PARAMSERVER_SERVERS. docs/tutorial-online.md explai
 
 import argparse
 import json
-import os
 import sys
 from collections import Counter
 from pathlib import Path
@@ -44,7 +43,7 @@ def predict(weights, events):
 
 
 def train(arguments):
-    rank, ranks = int(os.environ.get("RANK", 0)), int(os.environ.get("WORLD_SIZE", 1))
+    rank, ranks = paramserver.rank(), paramserver.ranks()
     tables = {
         "weights": paramserver.table(1, paramserver.ftrl(0.1, l1=arguments.l1), max_rows=100_000, init_scale=0),
         "seen": paramserver.table(1, paramserver.sgd(1.0), max_rows=100_000, init_scale=0),

@@ -22,7 +22,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_the_innermost_launcher_decides(monkeypatch, case):
+def test_launch_precedes_torchrun_which_precedes_srun(monkeypatch, case):
     environment, expected = CASES[case]
     monkeypatch.setattr(os, "environ", environment)
     assert (paramserver.rank(), paramserver.ranks()) == expected
