@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from paramserver.errors import InvalidArgument
-from paramserver.worker.device.arrays import check_plain
+from paramserver.worker.device.arrays import check_plain, is_bfloat16
 from paramserver.worker.device.caller import copy_to_gpu, copy_to_host, is_cupy
 
 SUPPORTED = "None, numbers, strings, bytes, lists, tuples, sets, dictionaries, NumPy arrays and dense PyTorch tensors"
@@ -34,7 +34,8 @@ def dumps(value: Any, name: str, limit: int, *, devices: bool = False, cupy: boo
     Args:
         name: The name of the value in error messages.
         limit: The maximum size in bytes.
-        devices: Also store the device of each tensor that is not on the CPU, and accept CuPy arrays.
+        devices: Also store the device of each tensor that is not on the CPU. Accept CuPy arrays, and arrays of
+            strings, times and bfloat16.
         cupy: Accept CuPy arrays, which are loaded as NumPy arrays.
 
     Raises:
@@ -120,11 +121,19 @@ class _Writer:
             return [*self._binary(copy_to_host(value, path), path), "cupy"]
         if self._cupy and is_cupy(value):
             value = copy_to_host(value, path)
-        if hasattr(value, "__array__") and not is_cupy(value) and (array := np.asarray(value)).dtype.kind in "biufc":
+        if hasattr(value, "__array__") and not is_cupy(value) and self._accepts((array := np.asarray(value)).dtype):
             place = self.reserve(array.nbytes)
             self.blobs.append(array.tobytes())
-            return ["scalar" if isinstance(value, np.generic) else "array", place, array.dtype.str, list(array.shape)]
+            dtype = "bfloat16" if is_bfloat16(array.dtype) else array.dtype.str
+            return ["scalar" if isinstance(value, np.generic) else "array", place, dtype, list(array.shape)]
+        if isinstance(value, np.ndarray):
+            raise InvalidArgument(
+                f"{path} is an array of {value.dtype}, which cannot be stored", "convert it to a list"
+            )
         raise InvalidArgument(f"{path} is a {type(value).__name__}, which cannot be stored", f"use {SUPPORTED}")
+
+    def _accepts(self, dtype: np.dtype[Any]) -> bool:
+        return dtype.kind in "biufc" or (self._devices and (dtype.kind in "SUmM" or is_bfloat16(dtype)))
 
 
 def _decoded(item: Any, blobs: memoryview, place: Callable[[str], str] | None) -> Any:

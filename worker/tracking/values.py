@@ -116,7 +116,7 @@ class Encoder:
     ) -> None:
         """`others` has the IDs of objects that are stored separately, and `known` is `fixed` at the start.
 
-        `cupy` tells whether the caller can store CuPy arrays.
+        `cupy` tells whether the caller is the plain client, which stores CuPy arrays and more types of NumPy arrays.
         """
         self._cupy = cupy
         self._name, self._others, self._known, self._open = name, others or (), known, set[int]()
@@ -169,6 +169,8 @@ class Encoder:
     def _encode(self, value: Any, path: str, owned: bool) -> Any:
         if is_tensor(value) or (self._cupy and is_cupy(value)):
             return value
+        if self._cupy and isinstance(value, np.ndarray) and not (owned and value.dtype.hasobject):
+            return value  # It may change in place, so it must not pass as a constant if its type cannot be stored.
         if own := accessors(value):
             if isinstance(value, io.IOBase) and "lost" in (constant := self._constant(value, path)):
                 return constant

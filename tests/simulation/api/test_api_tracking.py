@@ -4,6 +4,7 @@ import asyncio
 import random
 from itertools import islice
 
+import ml_dtypes
 import numpy as np
 import pytest
 
@@ -247,6 +248,19 @@ def test_large_state_is_one_record_of_a_checkpoint_and_has_a_limit(client, tmp_p
     assert (restored == large).all()
     with pytest.raises(errors.InvalidArgument, match="the limit is 16777216"):
         opened(client, "too large").track(large=np.zeros(17 << 17))
+
+
+@pytest.mark.parametrize("dtype", ["U3", "S3", "datetime64[s]", ml_dtypes.bfloat16])
+def test_arrays_of_other_types_are_restored(client, dtype):
+    """An example is an array of file names that the script shuffles in place."""
+    stored, alone, nested = (np.array(values).astype(dtype) for values in ([3, 1, 2], [1, 2, 3], [1, 2, 3]))
+    trained(client, "m", alone=stored, state={"order": stored}).track(alone=alone, state={"order": nested})
+    assert alone.tobytes() == nested.tobytes() == stored.tobytes()
+
+
+def test_an_array_that_cannot_be_stored_fails_in_the_first_run(client):
+    with pytest.raises(errors.InvalidArgument, match=r"order.* is an array of object, which cannot be stored"):
+        opened(client, "m").track(state={"order": np.array(["a", None])})
 
 
 def test_a_loss_scale_is_restored(client):
