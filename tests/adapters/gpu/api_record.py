@@ -8,7 +8,7 @@ RECORD = Path(__file__).parents[2] / "docs" / "public_api.txt"
 OTHER_MODULES = ("errors.", "jax.", "torch.", "vllm.")
 """The adapters take the arrays of their own framework, and have their own tests."""
 WITHOUT_ARRAYS = """
-    None bool bytes float int str memoryview os PathLike Path Literal any drop raise Callable Collection
+    None bool bytes float int str memoryview os PathLike Path Callable Collection
     Iterable Iterator AsyncIterator Mapping Sequence Future dict list tuple T
     Adagrad Adam AdamW AsyncLock Asynchronous Bsp Change Client Codec Connecting Consistency Counts DType Description
     Ftrl GradientCodec Handover Loaded Lock Mode Model ModelSpec ModelSummary Momentum Network NonFinite OptimizerSpec
@@ -20,7 +20,8 @@ WITHOUT_ARRAYS = """
 
 
 def _holds_array(annotation):
-    return bool(set(re.findall(r"[A-Za-z_]\w*", annotation)) - set(WITHOUT_ARRAYS.split()))
+    names = re.findall(r"[A-Za-z_]\w*", re.sub(r"Literal\[.*?\]", "", annotation))
+    return bool(set(names) - set(WITHOUT_ARRAYS.split()))
 
 
 def places(record=None):

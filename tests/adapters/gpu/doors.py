@@ -282,6 +282,23 @@ def gather(s):
     return s.done(model.gather({"keys": s.arrays.keys(KEYS), "counts": [s.arrays.keys(7) for _ in s.shapes()]}, step=0))
 
 
+@door("Model.track(objects)")
+def track(s):
+    """A later handle gets the state after a step, both in existing arrays and as a new array."""
+    model, state = s.open(), {}
+    s.done(model.track(state=state, **(arrays := s.tensors())))
+    for _ in model.steps(1):
+        s.done(model.push(s.on_host()))
+        state["new"] = s.arrays.copy(arrays["w"])
+    s.done(model.close())
+    (out, filled), state = s.out(), {}
+    s.done((model := s.open()).track(state={}, **out))
+    s.done(model.close())
+    with s.arrays.selected():  # A new array is created on the current GPU.
+        s.done(s.open().track(state=state, **s.tensors()))
+    return filled(), s.read(state)
+
+
 @door(
     "Link.put(gradient) Link.push_pull(gradients) Link.push_pull Link.pull Link.load Link.weights Link.landed",
     has_aio=False,

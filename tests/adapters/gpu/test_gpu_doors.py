@@ -165,7 +165,7 @@ def test_every_place_for_an_array_has_a_door():
 
 
 def test_a_new_argument_or_result_is_noticed():
-    line = "paramserver.Model.merge(other: Mapping[str, NewType], step: int, *rest) -> Any"
+    line = "paramserver.Model.merge(other: Mapping[str, NewType], step: int, how: Literal['sum'], *rest) -> Any"
     assert sorted(api_record.places(line)) == ["Model.merge", "Model.merge(other)", "Model.merge(rest)"]
 
 

@@ -19,8 +19,8 @@ from tests.unit.worker.device.helpers import Foreign, pending
 pytestmark = [pytest.mark.cupy, pytest.mark.softgpu]
 
 FEW, MANY = 2, 8
-PER_TENSOR = {"digest_of_replaced_entries"}
-"""The GPU guide lists this diagnostic call as an exception."""
+PER_TENSOR = {"digest_of_replaced_entries", "track"}
+"""The documentation lists these calls as exceptions."""
 
 
 class Uncounted(OnGpu):
