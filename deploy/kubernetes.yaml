@@ -3,10 +3,10 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: 181db80d04521bb71473c59d2d55e14094a6f1272331cf4e98204b1a4f971f6f
+# chart: 4ef1e2be10d8029ad64bec105d76604f2c31f86e673a92838028f3eb80f672ce
 ---
 # Source: paramserver/templates/disruption.yaml
-# A Raft group of three replicas survives the loss of one server, but not of two.
+# Three replicas survive the loss of one server. With five, another server may fail during an eviction.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -26,7 +26,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} does not respond"
-          description: A group of three replicas survives the loss of one node, but not of two.
+          description: "`paramserver status` shows how many more failures the cluster survives."
       # Under service discovery, a deleted pod has no `up` series.
       - alert: ParamserverNodeMissing
         expr: max by (job) (paramserver_cluster_nodes) - count by (job) (up{job="paramserver"}) > 0
@@ -62,13 +62,13 @@ groups:
           summary: "{{ $labels.instance }} rejects writes because replicas have diverged"
       - alert: ParamserverTooFewReplicas
         expr: >-
-          min by (job) (paramserver_group_voters) < 3
+          min by (job) (paramserver_group_voters) < max by (job) (paramserver_cluster_replicas)
           and max by (job) (paramserver_cluster_nodes) >= 3
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: A group has only {{ $value }} of 3 replicas
-          description: The loss of one server can stop the cluster. Run `paramserver rebalance`.
+          summary: A group has only {{ $value }} replicas
+          description: The cluster survives fewer failures than it should. `paramserver status` shows what to do.
       - alert: ParamserverNodeBehind
         expr: >-
           max by (job, node) (paramserver_peer_lag_seconds) > 15

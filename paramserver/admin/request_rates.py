@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import BLOCK_BYTES_MAX
-from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
 
 REQUEST_S = 0.068e-3
 """The cost of each server that a lookup asks, including its share of the confirmations."""
@@ -19,10 +18,11 @@ PART_S = 0.0075e-3
 """The cost of each part that a lookup reads."""
 LOOKUP_S_PER_BYTE = 0.6e-9
 BLOCK_S, ROWS_S = 0.275e-3, 0.325e-3
-"""The fixed cost of a push on all replicas together, for each dense block and for each part."""
+"""The fixed cost of a push on three replicas together, for each dense block and for each part."""
 DENSE_S_PER_BYTE, ROWS_S_PER_BYTE = 2e-9, 6.5e-9
 LEADER_SHARE = 0.5
-"""The leader's share of the cost of a push."""
+"""The leader's share of that cost. Each of its two followers has half of the rest."""
+FOLLOWER_SHARE = (1 - LEADER_SHARE) / 2
 IDLE_CORES = 0.04
 """The cores that a server uses for timers and heartbeats if it holds none of the model."""
 
@@ -40,6 +40,7 @@ def rates(
     tables: Sequence[TableSpec],
     keys: int,
     servers: int,
+    replicas: int,
     groups: int,
     asynchronous_groups: int,
     cores: float,
@@ -53,18 +54,19 @@ def rates(
 
     def lookup_s(parts: int) -> float:
         read = parts * (1 - (1 - 1 / parts) ** sum(counts))
-        asked = min(read, math.ceil(parts / DATA_REPLICAS))
+        asked = min(read, math.ceil(parts / replicas))
         return asked * REQUEST_S + read * PART_S + row_bytes * LOOKUP_S_PER_BYTE
 
     def per_s(total_s: float, parts: int, least_share: float = 0.0) -> float:
         """`least_share` is a lower limit on the busiest server's share of `total_s`."""
-        holders = min(servers, parts * DATA_REPLICAS)
+        holders = min(servers, parts * replicas)
         left = max(0.0, cores - IDLE_CORES * (servers - holders))
         return min(1 / max(1 / holders, least_share), left) / total_s if total_s else 0.0
 
     blocks = math.ceil(4 * parameters / BLOCK_BYTES_MAX)
-    update_s = blocks * BLOCK_S + 4 * parameters * DENSE_S_PER_BYTE
+    scale = max(1.0, LEADER_SHARE + FOLLOWER_SHARE * (replicas - 1))
+    update_s = scale * (blocks * BLOCK_S + 4 * parameters * DENSE_S_PER_BYTE)
     if tables:
-        update_s += lookup_s(asynchronous_groups) + asynchronous_groups * ROWS_S + row_bytes * ROWS_S_PER_BYTE
+        update_s += lookup_s(asynchronous_groups) + scale * (asynchronous_groups * ROWS_S + row_bytes * ROWS_S_PER_BYTE)
     leaders = max(1, min(servers, asynchronous_groups, servers if tables else blocks))
-    return Rates(per_s(lookup_s(groups), groups), per_s(update_s, asynchronous_groups, LEADER_SHARE / leaders))
+    return Rates(per_s(lookup_s(groups), groups), per_s(update_s, asynchronous_groups, LEADER_SHARE / scale / leaders))

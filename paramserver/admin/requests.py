@@ -25,6 +25,7 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.net import hosts, resolver
 from paramserver.net.identity import ClusterIdentity
 from paramserver.net.one_cluster import addresses_of, identity_of, stated_name
+from paramserver.server.catalogue.bootstrap import REPLICAS_MIN
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.block_runs import blocks_in, runs_of
 from paramserver.wire.messages import build, read
@@ -151,6 +152,14 @@ class ClusterView:
     leftovers: tuple[LeftoverView, ...]
     founding: str = ""
     """The cluster's random id in hexadecimal, or empty if it has none yet."""
+    replicas: int = REPLICAS_MIN
+    """The cluster's setting for the number of replicas per group."""
+
+    @property
+    def follows_replicas(self) -> bool:
+        """Whether every group has as many voters as the setting asks for, and no other member."""
+        roles = [[member.role for member in group.members] for group in self.groups]
+        return not self.moves and all(some == ["voter"] * self.replicas for some in roles)
 
     def node(self, number: int) -> NodeView | None:
         return next((node for node in self.nodes if node.node == number), None)
@@ -279,6 +288,10 @@ class Admin:
         """Send the change in `request`. This method fills in the session, the sequence number and `dry_run`."""
         return self._reshape(request, dry_run).planned
 
+    def set_replicas(self, replicas: int) -> PlannedChange:
+        """Record the number of replicas per group. The groups then grow or shrink in the background."""
+        return self.change(pb.ReshapeRequest(set_replicas=pb.SetReplicas(replicas=replicas)))
+
     def rebalance(self, wanted: pb.Rebalance, *, dry_run: bool = False) -> RebalanceRound:
         """Start the next batch of replica moves. Repeat the call until the result is `settled`."""
         return self._reshape(pb.ReshapeRequest(rebalance=wanted), dry_run)
@@ -289,7 +302,13 @@ class Admin:
             self._open_session()
             self._sequence += 1
             request.session, request.sequence, request.secret = self._session, self._sequence, self._secret
-        answer = self._ask(Method.RESHAPE, request)
+        try:
+            answer = self._ask(Method.RESHAPE, request)
+        except RequestRejected as error:
+            if error.field != "kind" or not request.HasField("set_replicas"):
+                raise
+            cause = "the metadata group's leader runs an older version, which cannot set the number of replicas"
+            raise RequestRejected(cause, "upgrade every server to 0.13.0", code="FAILED_PRECONDITION") from None
         return read(RebalanceRound, answer, planned=read(PlannedChange, answer))
 
     def create_token(self, role: str, models: str = "", life_s: int = 0) -> tuple[str, TokenList]:
@@ -492,7 +511,14 @@ def _view(message: pb.MembersDescription) -> ClusterView:
         )
         for node in message.nodes
     )
-    return read(ClusterView, message, nodes=nodes, groups=groups, founding=message.founding.hex())
+    return read(
+        ClusterView,
+        message,
+        nodes=nodes,
+        groups=groups,
+        founding=message.founding.hex(),
+        replicas=message.replicas or REPLICAS_MIN,
+    )
 
 
 def _member(message: pb.GroupMember) -> MemberView:

@@ -13,7 +13,7 @@ from paramserver.consensus.runtime.policies.disk_budget import log_bytes_max, vo
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import BLOCK_BYTES_MAX
 from paramserver.server import defaults
-from paramserver.server.catalogue.bootstrap import DATA_REPLICAS, GROWTH_SERVERS, NODES_MAX, groups_for
+from paramserver.server.catalogue.bootstrap import GROWTH_SERVERS, NODES_MAX, REPLICAS_MIN, groups_for
 from paramserver.server.catalogue.models.footprint import PROCESS_BYTES, WORKING_COPIES
 from paramserver.server.catalogue.models.table_groups import parts_for
 
@@ -55,6 +55,7 @@ class Workload:
     disk_bytes_per_s: float = 125e6
     cores: float = math.inf
     servers_per_machine: int = 1
+    replicas: int = REPLICAS_MIN
 
     def pushed_bytes(self, ranks: int = 1) -> int:
         """Return the size of the summed gradients of `ranks` ranks, assuming that they use different keys."""
@@ -71,6 +72,7 @@ class Estimate:
     """
 
     servers: int
+    replicas: int
     groups: int
     memory_bytes: int
     disk_bytes: int
@@ -101,14 +103,21 @@ def _groups_used(workload: Workload, servers: int, groups: int, *, asynchronous:
     if not workload.tables:
         return groups
     usable, blocks = min(groups, servers), math.ceil(4 * workload.parameters / BLOCK_BYTES_MAX)
-    return parts_for(usable, workload.tables, ranks=workload.ranks, asynchronous=asynchronous, dense_blocks=blocks)
+    return parts_for(
+        usable,
+        workload.tables,
+        replicas=workload.replicas,
+        ranks=workload.ranks,
+        asynchronous=asynchronous,
+        dense_blocks=blocks,
+    )
 
 
 def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
     """Estimate a balanced cluster. If `groups` is 0, use the number of groups that the Helm chart would create."""
     groups = groups or groups_for(servers, GROWTH_SERVERS)
     used = _groups_used(workload, servers, groups, asynchronous=False)
-    replicas, sharing = min(DATA_REPLICAS, servers), min(workload.servers_per_machine, servers)
+    replicas, sharing = min(workload.replicas, servers), min(workload.servers_per_machine, servers)
     hosted, led = math.ceil(used * replicas / servers), math.ceil(used / servers)
     # Each rank has a stream to the leader of each group. After a server fails, the server that takes over its groups
     # may lead twice as many groups as usual.
@@ -156,6 +165,7 @@ def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
         tables=workload.tables,
         keys=workload.keys,
         servers=servers,
+        replicas=replicas,
         groups=used,
         asynchronous_groups=parts,
         cores=machines * workload.cores,
@@ -174,6 +184,7 @@ def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
     lookup_link_s = HEADERS * (workload.pushed_bytes() - 4 * workload.parameters) / links / workload.link_bytes_per_s
     return Estimate(
         servers=servers,
+        replicas=replicas,
         groups=groups,
         memory_bytes=round(PROCESS_BYTES + SLACK * state + recovery + log + sums + in_streams),
         disk_bytes=volume,
@@ -197,11 +208,11 @@ def estimate(workload: Workload, servers: int, groups: int = 0) -> Estimate:
 def smallest(workload: Workload, memory_bytes: float, step_seconds: float = math.inf, groups: int = 0) -> Estimate:
     """Return the smallest cluster that stays within `memory_bytes`, `step_seconds` and the default stream limit.
 
-    It has at least three machines. If no cluster does, return the largest possible one.
+    It has at least one machine per replica. If no cluster does, return the largest possible one.
     """
     streams_max = defaults.STREAMS_MAX * defaults.IDENTITY_PERCENT // 100
     sharing = workload.servers_per_machine
-    for servers in range(min(DATA_REPLICAS * sharing, NODES_MAX), NODES_MAX + 1, sharing):
+    for servers in range(min(workload.replicas * sharing, NODES_MAX), NODES_MAX + 1, sharing):
         found = estimate(workload, servers, groups)
         if found.memory_bytes <= memory_bytes and found.step_seconds <= step_seconds and found.streams <= streams_max:
             break

@@ -138,6 +138,7 @@ SECTIONS = {
             "spread replicas and leaders evenly over the nodes",
             "paramserver.cli.cluster.rebalance:REBALANCE",
         ),
+        Command("cluster replicas", "show or set the replicas per group", "paramserver.cli.cluster.replicas:REPLICAS"),
         Command("group list", "list the Raft groups and pending moves", "paramserver.cli.cluster.groups:LIST"),
         Command("group show", "show one group in detail", "paramserver.cli.cluster.groups:SHOW"),
         Command("group transfer", "transfer a group's leadership", "paramserver.cli.cluster.groups:TRANSFER"),

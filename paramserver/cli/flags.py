@@ -244,6 +244,13 @@ def number(low: float, high: float) -> Callable[[str], float]:
     return convert
 
 
+def replica_count(text: str) -> int:
+    """Parse a number of replicas. This repeats `bootstrap.REPLICA_COUNTS`, to avoid that import at startup."""
+    if text not in ("3", "5"):
+        raise ValueError("expected 3, which survives one failure, or 5, which survives two")
+    return int(text)
+
+
 def choice(*names: str) -> Callable[[str], str]:
     def convert(text: str) -> str:
         if text not in names:

@@ -25,6 +25,7 @@ from types import TracebackType
 from typing import TypeVar
 
 from paramserver.admin import status as snapshots
+from paramserver.admin.requests import Admin
 from paramserver.lab.faults import NodeFaults
 from paramserver.lab.host_links import HostLinks
 from paramserver.lab.hosts import Hosts
@@ -62,11 +63,14 @@ class ServerOptions:
     `disk_mb_per_s` has the write rates of the disks of nodes 1, 2 and so on, and further nodes get the last rate.
     `disk_mb` is the capacity of each disk. Both turn on `--fault-injection`, and 0 means unlimited.
 
+    `replicas` is the number of replicas per group, or 0 for the default.
+
     `private` admits only this user's processes to the servers and the proxy. Every command must set it, because its
     cluster may hold the user's models. Other users cannot reach the servers in network namespaces anyway.
     """
 
     token: str = ""
+    replicas: int = 0
     flags: tuple[str, ...] = ()
     environment: Mapping[str, str] = field(default_factory=dict)
     zones: Mapping[int, str] = field(default_factory=dict)
@@ -218,6 +222,18 @@ class Cluster:
         for node in starting:
             self.servers[node].start()
         self.await_ready(starting)
+        if self.options.replicas:
+            self.await_replicas()
+
+    def await_replicas(self) -> None:
+        """Wait until every group has the cluster's number of replicas, and every node has learned its members."""
+        admin = Admin(self.running_endpoints.split(","), timeout_s=self.options.ready_timeout_s)
+
+        def is_complete() -> bool:
+            view = admin.members()
+            return view.follows_replicas and all(node.knows_directory for node in view.nodes if node.up)
+
+        self.wait_for(is_complete, "every group to have its replicas", self.options.ready_timeout_s, SLOW_POLL_S)
 
     def start_server(self, node: int, *, wait: bool = True) -> None:
         self.servers[node].start()
@@ -419,6 +435,8 @@ class Cluster:
         command += ["--data-dir", str(self.data_folder(node))]
         if self.options.token:
             command += ["--token", self.options.token]
+        if self.options.replicas:
+            command += ["--replicas", str(self.options.replicas)]
         if node in self.options.zones:
             command += ["--zone", self.options.zones[node]]
         if node in self.metrics_addresses:

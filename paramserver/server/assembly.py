@@ -139,6 +139,7 @@ class Options:
     target_patience_s: float = TARGET_PATIENCE_S
     heal_after_s: float = 0.0
     start_closed: bool = False
+    first_replicas: int = 0
 
 
 class Assembly:
@@ -213,6 +214,7 @@ class Assembly:
             target_patience_s=options.target_patience_s,
             heal_after_s=options.heal_after_s,
             start_closed=options.start_closed,
+            first_replicas=options.first_replicas,
         )
         self.jobs = JobBoard(self.catalogue_leader, catalogue)
         self.busy = OverloadPolicy(limits)

@@ -21,7 +21,7 @@ from paramserver.net.tls import Tls
 from paramserver.net.zones import zone_problems
 from paramserver.server import defaults
 from paramserver.server.calls.limits import Limits
-from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, GROUPS_MAX, NODES_MAX
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, GROUPS_MAX, NODES_MAX, REPLICA_COUNTS
 from paramserver.server.shard.options import LeaderOptions
 
 LEASE_MS_MIN, LEASE_MS_MAX = 1_000, 3_600_000
@@ -77,6 +77,8 @@ class NodeConfig:
     """
     grow_to: int = 0
     """If `groups` is not set, a new cluster gets enough groups for this many servers (`growth.py`)."""
+    replicas: int = 0
+    """The number of replicas per group, which the cluster records if it has none yet. 0 records nothing."""
     listen: str = ""
     """The host:port to bind. The default is this node's address."""
     peer_listen: str = ""
@@ -311,6 +313,8 @@ class NodeConfig:
         problems = self._joining_problems() if self.join_cluster else self._member_problems()
         if not 0 <= self.groups <= GROUPS_MAX:
             problems.append(f"groups is {self.groups}; expected 1 to {GROUPS_MAX}, or 0 for one per member")
+        if self.replicas not in (0, *REPLICA_COUNTS):
+            problems.append(f"replicas is {self.replicas}; expected {' or '.join(map(str, REPLICA_COUNTS))}")
         if len(self.token) > TOKEN_CHARACTERS_MAX:
             problems.append(f"token has {len(self.token)} characters; the limit is {TOKEN_CHARACTERS_MAX}")
         return problems

@@ -47,6 +47,8 @@ LARGE_STATE = "large tracked state"
 """The keys of a large record's parts, which do not count toward a model's limit on keys."""
 SCALARS = "scalars"
 """The command `AddScalars`. Until all nodes have it, the metadata group's leader keeps the curves in memory."""
+REPLICA_COUNT = "variable replication"
+"""The field `Reshape.replicas`, and the command `GroupShrunk`."""
 
 COMMAND_FEATURES = (
     RELEASE,
@@ -59,6 +61,7 @@ COMMAND_FEATURES = (
     ALL_PLANS,
     LARGE_STATE,
     SCALARS,
+    REPLICA_COUNT,
 )
 """The features without arithmetic that this server always reports. `known_answers.py` names those with arithmetic."""
 NEVER_REQUIRED = frozenset({RELEASE, BARRIER_JOBS, STARTS_OPEN, OWNERS})

@@ -208,6 +208,7 @@ class Hosting:
         moved = bool(self._groups.moved)
         self._groups.adopt_directory(directory.version, nodes, members)
         self.current, self._groups.facts = directory, read(ClusterFacts, directory.facts)
+        self._groups.replicas = directory.replicas
         founding = self._groups.facts.founding
         if founding.id and not self._folder.founding:
             try:

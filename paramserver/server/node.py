@@ -223,6 +223,7 @@ class Node:
                 machine=config.machine or _boot_id(disk),
                 protocol=config.protocol,
                 memory_capacity=self._memory_capacity,
+                first_replicas=config.replicas,
             ),
             catalogue=CatalogueMachine(data_groups(config.members, config.groups)),
             execution=assembly.Execution(
@@ -262,6 +263,7 @@ class Node:
                 limits=limits,
                 heal_after_s=config.heal_after,
                 start_closed=config.start_closed,
+                first_replicas=config.replicas,
             ),
         )
         self._contribution = Contribution(

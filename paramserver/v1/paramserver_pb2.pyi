@@ -4155,9 +4155,12 @@ class Directory(google.protobuf.message.Message):
     TOKENS_FIELD_NUMBER: builtins.int
     REPEATS_FIELD_NUMBER: builtins.int
     FACTS_FIELD_NUMBER: builtins.int
+    REPLICAS_FIELD_NUMBER: builtins.int
     version: builtins.int
     repeats: builtins.bool
     """Whether the leader resends the directory every few seconds, which lets a node detect that it is cut off."""
+    replicas: builtins.int
+    """The recorded number of replicas per group, or 0 if none was ever set."""
     @property
     def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeDescription]: ...
     @property
@@ -4177,9 +4180,10 @@ class Directory(google.protobuf.message.Message):
         tokens: collections.abc.Iterable[global___AccessToken] | None = ...,
         repeats: builtins.bool = ...,
         facts: global___ClusterFacts | None = ...,
+        replicas: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["facts", b"facts"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["facts", b"facts", "groups", b"groups", "nodes", b"nodes", "repeats", b"repeats", "tokens", b"tokens", "version", b"version"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["facts", b"facts", "groups", b"groups", "nodes", b"nodes", "repeats", b"repeats", "replicas", b"replicas", "tokens", b"tokens", "version", b"version"]) -> None: ...
 
 global___Directory = Directory
 
@@ -5448,6 +5452,7 @@ class NodeStatus(google.protobuf.message.Message):
     PACE_FIELD_NUMBER: builtins.int
     MACHINE_FIELD_NUMBER: builtins.int
     FOUNDING_FIELD_NUMBER: builtins.int
+    REPLICAS_FIELD_NUMBER: builtins.int
     SUSPENDED_FIELD_NUMBER: builtins.int
     READS_FIELD_NUMBER: builtins.int
     JOBS_FIELD_NUMBER: builtins.int
@@ -5477,6 +5482,8 @@ class NodeStatus(google.protobuf.message.Message):
     """Always true, for servers of 0.12.0."""
     machine: builtins.str
     """Equal for servers on one machine. Empty if unknown."""
+    replicas: builtins.int
+    """The number of replicas per group as this node knows it, or 0 for the default."""
     @property
     def groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___GroupState]: ...
     @property
@@ -5553,12 +5560,13 @@ class NodeStatus(google.protobuf.message.Message):
         pace: global___NodePace | None = ...,
         machine: builtins.str = ...,
         founding: global___Founding | None = ...,
+        replicas: builtins.int = ...,
         suspended: collections.abc.Iterable[builtins.int] | None = ...,
         reads: collections.abc.Iterable[global___RecentReads] | None = ...,
         jobs: collections.abc.Iterable[global___JobReport] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["founding", b"founding", "pace", b"pace"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "awaited", b"awaited", "can_rebalance", b"can_rebalance", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "founding", b"founding", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "jobs", b"jobs", "kernels", b"kernels", "machine", b"machine", "memory_capacity", b"memory_capacity", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "pace", b"pace", "progress", b"progress", "protocol", b"protocol", "reads", b"reads", "recovered_bytes", b"recovered_bytes", "state", b"state", "suspended", b"suspended", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "awaited", b"awaited", "can_rebalance", b"can_rebalance", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "founding", b"founding", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "jobs", b"jobs", "kernels", b"kernels", "machine", b"machine", "memory_capacity", b"memory_capacity", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "pace", b"pace", "progress", b"progress", "protocol", b"protocol", "reads", b"reads", "recovered_bytes", b"recovered_bytes", "replicas", b"replicas", "state", b"state", "suspended", b"suspended", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
 
 global___NodeStatus = NodeStatus
 
@@ -5826,9 +5834,12 @@ class MembersDescription(google.protobuf.message.Message):
     LEFTOVERS_FIELD_NUMBER: builtins.int
     BEHIND_FIELD_NUMBER: builtins.int
     FOUNDING_FIELD_NUMBER: builtins.int
+    REPLICAS_FIELD_NUMBER: builtins.int
     directory: builtins.int
     founding: builtins.bytes
     """The cluster's random id. Empty until the first leader has recorded it."""
+    replicas: builtins.int
+    """The number of replicas per group. Servers of 0.12.0 send 0, which means 3."""
     @property
     def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeDescription]: ...
     @property
@@ -5858,8 +5869,9 @@ class MembersDescription(google.protobuf.message.Message):
         leftovers: collections.abc.Iterable[global___LeftoverDescription] | None = ...,
         behind: collections.abc.Iterable[builtins.int] | None = ...,
         founding: builtins.bytes = ...,
+        replicas: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["behind", b"behind", "directory", b"directory", "founding", b"founding", "groups", b"groups", "leftovers", b"leftovers", "moves", b"moves", "nodes", b"nodes", "up", b"up"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["behind", b"behind", "directory", b"directory", "founding", b"founding", "groups", b"groups", "leftovers", b"leftovers", "moves", b"moves", "nodes", b"nodes", "replicas", b"replicas", "up", b"up"]) -> None: ...
 
 global___MembersDescription = MembersDescription
 
@@ -6023,6 +6035,23 @@ class Rebalance(google.protobuf.message.Message):
 global___Rebalance = Rebalance
 
 @typing.final
+class SetReplicas(google.protobuf.message.Message):
+    """Sets the number of replicas per group, 3 or 5. The groups grow or shrink in the background."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    REPLICAS_FIELD_NUMBER: builtins.int
+    replicas: builtins.int
+    def __init__(
+        self,
+        *,
+        replicas: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["replicas", b"replicas"]) -> None: ...
+
+global___SetReplicas = SetReplicas
+
+@typing.final
 class ReshapeRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
@@ -6038,6 +6067,7 @@ class ReshapeRequest(google.protobuf.message.Message):
     CANCEL_FIELD_NUMBER: builtins.int
     TRANSFER_FIELD_NUMBER: builtins.int
     REBALANCE_FIELD_NUMBER: builtins.int
+    SET_REPLICAS_FIELD_NUMBER: builtins.int
     session: builtins.int
     sequence: builtins.int
     """The request is applied once per (session, sequence), however often it is sent."""
@@ -6060,6 +6090,8 @@ class ReshapeRequest(google.protobuf.message.Message):
     def transfer(self) -> global___TransferTo: ...
     @property
     def rebalance(self) -> global___Rebalance: ...
+    @property
+    def set_replicas(self) -> global___SetReplicas: ...
     def __init__(
         self,
         *,
@@ -6075,10 +6107,11 @@ class ReshapeRequest(google.protobuf.message.Message):
         cancel: global___CancelMove | None = ...,
         transfer: global___TransferTo | None = ...,
         rebalance: global___Rebalance | None = ...,
+        set_replicas: global___SetReplicas | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["add", b"add", "cancel", b"cancel", "drain", b"drain", "kind", b"kind", "move", b"move", "rebalance", b"rebalance", "remove", b"remove", "replace", b"replace", "transfer", b"transfer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["add", b"add", "cancel", b"cancel", "drain", b"drain", "dry_run", b"dry_run", "kind", b"kind", "move", b"move", "rebalance", b"rebalance", "remove", b"remove", "replace", b"replace", "secret", b"secret", "sequence", b"sequence", "session", b"session", "transfer", b"transfer"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["add", "remove", "replace", "drain", "move", "cancel", "transfer", "rebalance"] | None: ...
+    def HasField(self, field_name: typing.Literal["add", b"add", "cancel", b"cancel", "drain", b"drain", "kind", b"kind", "move", b"move", "rebalance", b"rebalance", "remove", b"remove", "replace", b"replace", "set_replicas", b"set_replicas", "transfer", b"transfer"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["add", b"add", "cancel", b"cancel", "drain", b"drain", "dry_run", b"dry_run", "kind", b"kind", "move", b"move", "rebalance", b"rebalance", "remove", b"remove", "replace", b"replace", "secret", b"secret", "sequence", b"sequence", "session", b"session", "set_replicas", b"set_replicas", "transfer", b"transfer"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["add", "remove", "replace", "drain", "move", "cancel", "transfer", "rebalance", "set_replicas"] | None: ...
 
 global___ReshapeRequest = ReshapeRequest
 
@@ -7134,7 +7167,10 @@ class ReshapeCommand(google.protobuf.message.Message):
     NODES_FIELD_NUMBER: builtins.int
     MOVES_FIELD_NUMBER: builtins.int
     CANCEL_FIELD_NUMBER: builtins.int
+    REPLICAS_FIELD_NUMBER: builtins.int
     why: builtins.str
+    replicas: builtins.int
+    """The new number of replicas per group, or 0 to keep it."""
     @property
     def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeDescription]:
         """The new descriptions of the nodes."""
@@ -7152,8 +7188,9 @@ class ReshapeCommand(google.protobuf.message.Message):
         nodes: collections.abc.Iterable[global___NodeDescription] | None = ...,
         moves: collections.abc.Iterable[global___WantedMove] | None = ...,
         cancel: collections.abc.Iterable[builtins.int] | None = ...,
+        replicas: builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cancel", b"cancel", "moves", b"moves", "nodes", b"nodes", "why", b"why"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["cancel", b"cancel", "moves", b"moves", "nodes", b"nodes", "replicas", b"replicas", "why", b"why"]) -> None: ...
 
 global___ReshapeCommand = ReshapeCommand
 
@@ -7579,6 +7616,7 @@ class CatalogueCommand(google.protobuf.message.Message):
     OPEN_CLUSTER_FIELD_NUMBER: builtins.int
     RECORD_FACTS_FIELD_NUMBER: builtins.int
     RECORD_ABSENCES_FIELD_NUMBER: builtins.int
+    GROUP_SHRUNK_FIELD_NUMBER: builtins.int
     ACQUIRE_LOCK_FIELD_NUMBER: builtins.int
     END_CLAIM_FIELD_NUMBER: builtins.int
     RAISE_LOCK_TOKEN_FIELD_NUMBER: builtins.int
@@ -7659,6 +7697,8 @@ class CatalogueCommand(google.protobuf.message.Message):
     @property
     def record_absences(self) -> global___Absences: ...
     @property
+    def group_shrunk(self) -> global___GroupMembers: ...
+    @property
     def acquire_lock(self) -> global___AcquireLock: ...
     @property
     def end_claim(self) -> global___EndClaim: ...
@@ -7712,6 +7752,7 @@ class CatalogueCommand(google.protobuf.message.Message):
         open_cluster: global___OpenCluster | None = ...,
         record_facts: global___ClusterFacts | None = ...,
         record_absences: global___Absences | None = ...,
+        group_shrunk: global___GroupMembers | None = ...,
         acquire_lock: global___AcquireLock | None = ...,
         end_claim: global___EndClaim | None = ...,
         raise_lock_token: global___RaiseLockToken | None = ...,
@@ -7721,9 +7762,9 @@ class CatalogueCommand(google.protobuf.message.Message):
         placement_rule: builtins.int = ...,
         placement_groups: collections.abc.Iterable[builtins.int] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "add_scalars", b"add_scalars", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "record_absences", b"record_absences", "record_facts", b"record_facts", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "add_scalars", b"add_scalars", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "placement_groups", b"placement_groups", "placement_rule", b"placement_rule", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "record_absences", b"record_absences", "record_facts", b"record_facts", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "secret_digest", b"secret_digest", "sequence", b"sequence", "session", b"session", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["register_node", "open_session", "create_model", "shard_created", "claim_initialization", "model_opened", "claim_rank", "release_rank", "expire_lease", "reshape", "move_advanced", "move_ended", "leftover_deleted", "node_removed", "change_rate", "rate_advanced", "pin", "pin_advanced", "release_pin", "delete_model", "shard_deleted", "load_model", "publish", "roll_back", "set_roster", "create_token", "revoke_token", "restore_history", "take_cut", "open_cluster", "record_facts", "record_absences", "acquire_lock", "end_claim", "raise_lock_token", "pass_barrier", "revise_tables", "add_scalars"] | None: ...
+    def HasField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "add_scalars", b"add_scalars", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "group_shrunk", b"group_shrunk", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "record_absences", b"record_absences", "record_facts", b"record_facts", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "add_scalars", b"add_scalars", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "group_shrunk", b"group_shrunk", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "placement_groups", b"placement_groups", "placement_rule", b"placement_rule", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "record_absences", b"record_absences", "record_facts", b"record_facts", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "secret_digest", b"secret_digest", "sequence", b"sequence", "session", b"session", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["register_node", "open_session", "create_model", "shard_created", "claim_initialization", "model_opened", "claim_rank", "release_rank", "expire_lease", "reshape", "move_advanced", "move_ended", "leftover_deleted", "node_removed", "change_rate", "rate_advanced", "pin", "pin_advanced", "release_pin", "delete_model", "shard_deleted", "load_model", "publish", "roll_back", "set_roster", "create_token", "revoke_token", "restore_history", "take_cut", "open_cluster", "record_facts", "record_absences", "group_shrunk", "acquire_lock", "end_claim", "raise_lock_token", "pass_barrier", "revise_tables", "add_scalars"] | None: ...
 
 global___CatalogueCommand = CatalogueCommand
 
@@ -7818,6 +7859,7 @@ class CatalogueHeader(google.protobuf.message.Message):
     LAST_LOCK_TOKEN_FIELD_NUMBER: builtins.int
     FACTS_FIELD_NUMBER: builtins.int
     ABSENCES_FIELD_NUMBER: builtins.int
+    REPLICAS_FIELD_NUMBER: builtins.int
     format: builtins.int
     next_model: builtins.int
     next_session: builtins.int
@@ -7825,6 +7867,7 @@ class CatalogueHeader(google.protobuf.message.Message):
     directory: builtins.int
     closed: builtins.bool
     last_lock_token: builtins.int
+    replicas: builtins.int
     @property
     def facts(self) -> global___ClusterFacts: ...
     @property
@@ -7841,9 +7884,10 @@ class CatalogueHeader(google.protobuf.message.Message):
         last_lock_token: builtins.int = ...,
         facts: global___ClusterFacts | None = ...,
         absences: global___Absences | None = ...,
+        replicas: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["absences", b"absences", "facts", b"facts"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["absences", b"absences", "closed", b"closed", "directory", b"directory", "facts", b"facts", "format", b"format", "last_lock_token", b"last_lock_token", "next_model", b"next_model", "next_move", b"next_move", "next_session", b"next_session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["absences", b"absences", "closed", b"closed", "directory", b"directory", "facts", b"facts", "format", b"format", "last_lock_token", b"last_lock_token", "next_model", b"next_model", "next_move", b"next_move", "next_session", b"next_session", "replicas", b"replicas"]) -> None: ...
 
 global___CatalogueHeader = CatalogueHeader
 

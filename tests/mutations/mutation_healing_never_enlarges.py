@@ -2,12 +2,12 @@
 
 import pytest
 
-from paramserver.server.catalogue.placement.balance import Balance
+from paramserver.server.catalogue.placement.healing import Planner
 
 NAME = "healing_never_enlarges"
-HAZARD = "22: the metadata group stays at three voters after an outage"
-CAUGHT_BY = ["tests/simulation/test_simulation_healing.py::test_script[large metadata group]"]
+HAZARD = "22: the groups stay at three voters although the cluster is set to five"
+CAUGHT_BY = ["tests/simulation/test_simulation_healing.py::test_script[five replicas]"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Balance, "restored_size", lambda self, group, initial_size: len(self._layout[group]))
+    monkeypatch.setattr(Planner, "_grow_to_count", lambda self, groups: None)

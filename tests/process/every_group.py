@@ -8,6 +8,7 @@ import sys
 
 from paramserver.lab.cluster import PARAMSERVER, Cluster
 from paramserver.server.catalogue.models import table_groups
+from paramserver.server.catalogue.models.table_groups import parts_for
 
 
 class EveryGroupCluster(Cluster):
@@ -18,7 +19,7 @@ class EveryGroupCluster(Cluster):
 def divide_all_tables(patch):
     patch(table_groups, "usable_parts", len)
     patch(table_groups, "SMALL_BYTES", 0)
-    patch(table_groups, "DATA_REPLICAS", 1)
+    patch(table_groups, "parts_for", lambda *arguments, **options: parts_for(*arguments, **options | {"replicas": 1}))
 
 
 if __name__ == "__main__":

@@ -6,6 +6,7 @@ The episodes and their checks are those of the `unattended` seeds, in `lab/simul
 from dataclasses import dataclass, replace
 
 from paramserver.consensus.simulation.report import Report
+from paramserver.lab.simulation.replica_counts import CHANGES
 from paramserver.lab.simulation.unattended.run import run_unattended_case
 from paramserver.lab.simulation.unattended.scenario import Place, Scenario, draw_kinds, draw_unattended_case
 
@@ -45,6 +46,7 @@ def on_machines(machines: str) -> tuple[Place, ...]:
     return tuple(Place(machine=machine) for machine in machines)
 
 
+CHANGE = "the_number_of_replicas_changes"
 SMALL = (Place(is_small=True),)
 
 IDENTITY = {
@@ -83,8 +85,9 @@ HEALING = {
     "shared machines": Script(on_machines("aabbcc"), ("several_servers_die_at_once",), founders=6),
     "maintenance": Script(servers(4), ("a_server_is_in_maintenance",)),
     "stopped group": Script(servers(5), ("a_stopped_group_needs_a_late_volume",), founders=5),
-    "large metadata group": Script(
-        servers(5), ("a_server_dies", "stopped_servers_return"), founders=5, reaches=("voters added",)
+    "large metadata group": Script(servers(5), ("a_server_dies", "stopped_servers_return"), founders=5),
+    "five replicas": Script(
+        in_zones("aabbc"), (CHANGE, "several_servers_die_at_once", "stopped_servers_return", CHANGE), reaches=CHANGES
     ),
     "four founders": Script(in_zones("aabcc"), ("a_server_dies", "stopped_servers_return"), founders=4),
     "five would share a machine": Script(

@@ -17,7 +17,16 @@ from paramserver.cli import main
 from paramserver.errors import CheckpointError, DeadlineExceeded, FailedPrecondition
 from paramserver.lab.simulation import campaign
 from paramserver.lab.simulation.online import counter, operators, outages, readers, run
-from paramserver.lab.simulation.online.events import COPIES_MAX, Event, Kind, Level, Reader, Story, draw_story
+from paramserver.lab.simulation.online.events import (
+    COPIES_MAX,
+    Event,
+    Kind,
+    Level,
+    Reader,
+    Story,
+    draw_online_case,
+    draw_story,
+)
 from paramserver.lab.simulation.online.run import run_online_case
 from paramserver.lab.simulation.online.shrinking import shrink_online_story
 from paramserver.lab.simulation.online.workers import Worker
@@ -28,7 +37,7 @@ from paramserver.worker.api.model.model import Model
 from tests.mutations import catalogue
 from tests.simulation.seeds import find_failure, run_until
 
-CASE = replace(campaign.draw_case(0, kind=campaign.ONLINE), nodes=1, groups=1)
+CASE = replace(draw_online_case(0), nodes=1, groups=1)
 REVERTED_FIXES = (
     # Readers
     "any_read_is_never_confirmed",
@@ -183,7 +192,7 @@ def test_an_unconfirmed_read_without_an_age_fails_the_story(monkeypatch):
 def test_an_event_exposes_its_stale_read(monkeypatch, kind, state, mutation, check):
     def play(seed):
         groups = 3 if kind in (Kind.LOAD_OVER, Kind.REUSE_NAME) else 2
-        case = replace(campaign.draw_case(seed, kind=campaign.ONLINE), nodes=3, groups=groups)
+        case = replace(draw_online_case(seed), nodes=3, groups=groups)
         mode = "bsp" if kind is Kind.EDIT_DURING_STEP else "asp"
         return run_online_case(case, Story(events=(Event(kind, seed),), mode=mode))
 

@@ -11,6 +11,10 @@ replicas: 3
 # Always set it for `helm template` and Argo CD, and for `helm install` on the volumes of an earlier release.
 founders:
 
+# The replicas of each group: 3 survive the loss of one server, and 5 survive the loss of two. Unset means 3.
+# The cluster records the first value that it gets. After that, change it with `paramserver cluster replicas`.
+groupReplicas:
+
 # How long a deleted pod may keep serving while a group needs its server. Keep it above the time to rebuild a server, and
 # well below the terminationGracePeriod of a Karpenter node pool, or Karpenter bypasses the disruption budget.
 terminationGracePeriodSeconds: 3600

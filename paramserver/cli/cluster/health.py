@@ -72,6 +72,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     if values["json"]:
         found = {"healthy": healthy, "groups": health.serving, "silent": [answer.address for answer in silent]}
         found |= {"level": health.level, "problems": health.problems}
+        found |= {"replicas": health.replicas, "failures_survived": health.failures_survived}
         print(json.dumps({**found, "need_node": bound, "critical_zones": zones.critical_zones(members)}))
     elif not values["quiet"]:
         # The list of groups is unknown if no node responded.

@@ -75,6 +75,7 @@ FLAGS = (
          metavar="ROWSxDIM[:OPTIMIZER]", repeats=True),
     Flag("--keys", "distinct keys per table, rank and step", count, 4096, "COUNT"),
     Flag("--ranks", "the number of workers; a DDP or FSDP2 group counts as one", flags.integer(1, 1024), 1, "N"),
+    Flag("--replicas", "the replicas per group, 3 or 5", flags.replica_count, 3, "N"),
     *HARDWARE,
     Flag("--servers-per-machine", "the servers that share a machine's link, disk and cores", flags.integer(1, 21), 1,
          "N"),
@@ -93,9 +94,19 @@ def _machines(servers: int, machines: int) -> str:
     return f"on {machines} machine{'s' * (machines > 1)}" + "; the loss of a machine would stop them" * (machines < 3)
 
 
-def run(values: flags.Values, problems: list[str]) -> int:
+def _replicas(replicas: int) -> str:
+    return f"; start them with --replicas {replicas}" * (replicas > 3)
+
+
+def _check(values: flags.Values, problems: list[str]) -> None:
     if not problems and not values["parameters"] and not values["table"]:
         problems.append("describe the model with --parameters, --table or both")
+    if "replicas" in values.given and 0 < (values["nodes"] or 0) < values["replicas"]:
+        problems.append(f"--replicas {values['replicas']} needs as many servers, but --nodes is {values['nodes']}")
+
+
+def run(values: flags.Values, problems: list[str]) -> int:
+    _check(values, problems)
     flags.raise_problems(problems, "plan")
     from paramserver.admin import sizing
 
@@ -109,6 +120,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
         disk_bytes_per_s=values["disk_mb_per_s"] * 1e6,
         cores=values["cores"] or math.inf,
         servers_per_machine=values["servers_per_machine"],
+        replicas=values["replicas"],
     )
     memory, seconds, groups = values["memory_gb"] * 1e9, values["step_seconds"] or math.inf, values["groups"] or 0
     if values["nodes"]:
@@ -118,7 +130,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
     if values["json"]:
         print(json.dumps(asdict(found)))
     else:
-        print(f"servers  {found.servers}, {_machines(found.servers, found.machines)}")
+        print(f"servers  {found.servers}, {_machines(found.servers, found.machines)}{_replicas(found.replicas)}")
         print(f"groups   {found.groups} (pass --groups {found.groups} when you create the cluster)")
         recovery = size(found.recovery_memory_bytes)
         print(f"memory   {size(found.memory_bytes)} per server (including {recovery} for a recovery)")

@@ -106,8 +106,8 @@ def _rebalance(values: flags.Values) -> int:
 
 
 REBALANCE = Verb(
-    "Spread replicas and leaders evenly over the nodes while training continues. Each group gets three replicas in\n"
-    "different zones, within each node's memory. You can interrupt the command and repeat it.",
+    "Spread replicas and leaders evenly over the nodes while training continues. Each group gets the cluster's number\n"
+    "of replicas in different zones, within each node's memory. You can interrupt the command and repeat it.",
     "examples:\n  paramserver rebalance --servers 127.0.0.1:7101 --dry-run\n"
     "  paramserver rebalance --servers 127.0.0.1:7101 --drain 4-12\n",
     (

@@ -92,6 +92,9 @@ COMMON = _section(
          "[one per member]", flags.integer(1, GROUPS_MAX), metavar="N"),
     Flag("--grow-to", "without --groups: give a new cluster enough groups to grow to this many servers; an existing "
          "cluster keeps its groups", flags.integer(1, GROUPS_MAX), metavar="N"),
+    Flag("--replicas", "replicas per group: 3 survive one failure, and 5 survive two; the same on every node; once "
+         "the cluster has recorded a number, only `paramserver cluster replicas` changes it [3]", flags.replica_count,
+         metavar="N"),
     Flag("--protocol", "consensus protocol, raft or paxos; the same on every node, and permanent",
          flags.choice(*PROTOCOLS), metavar="NAME"),
     Flag("--cluster-name", "a name by which servers, workers and commands tell this cluster from others; the data "

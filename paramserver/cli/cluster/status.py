@@ -127,6 +127,7 @@ def lines(
     cluster_health = assess(answers, view)
     out = [f"health {cluster_health.level}: {cluster_health.summary}", *stops(answers)]
     out += [f"! {escape(one, SENTENCE_MAX)}" for one in cluster_health.problems]
+    out += [cluster_health.redundancy] if cluster_health.redundancy else []
     out += [cluster_health.bottleneck] if cluster_health.bottleneck else []
     if own or not stored:
         out += ["", *(table(("model", *MODEL_HEAD), own, width) if own else ["no models yet"])]

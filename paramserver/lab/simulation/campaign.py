@@ -29,6 +29,7 @@ import paramserver.consensus.simulation.run as ledger_runs
 import paramserver.lab.simulation.counting as counting
 import paramserver.lab.simulation.locks as locks
 import paramserver.lab.simulation.recipe as recipe
+import paramserver.lab.simulation.replica_counts as replica_counts
 import paramserver.lab.simulation.system as system
 import paramserver.lab.simulation.tables as tables
 import paramserver.lab.simulation.training as training
@@ -62,6 +63,8 @@ KINDS = (
     *(LEDGER, CHURN, TRAINING, SYSTEM, RESHAPED, KEEPING, ELASTIC, ROUNDS, RECIPE, LOCKS, COUNTING, TABLES),
     *SCRIPTED,
 )
+WITH_FIVE_REPLICAS = (RESHAPED, UNATTENDED, STORIES, ONLINE)
+"""The kinds that draw the cluster's number of replicas, and change it."""
 COVERING_SEEDS = 200
 """This many seeds of a scripted kind must reach all of its states."""
 OF_SIXTEEN = (
@@ -94,7 +97,12 @@ def draw_case(seed: int, *, kind: str = "", nodes: int | None = None, protocol: 
         STORIES: draw_story_case,
         ONLINE: draw_online_case,
     }
-    case = draw[kind_of(seed, kind)](seed, nodes=nodes)
+    chosen = kind_of(seed, kind)
+    if chosen in WITH_FIVE_REPLICAS and replica_counts.draws_five(seed, nodes):
+        case = draw[chosen](seed, nodes=nodes or replica_counts.nodes_for_five(seed))
+        case = replace(case, replicas=replica_counts.FIVE)
+    else:
+        case = draw[chosen](seed, nodes=nodes)
     if protocol != PAXOS:
         return case
     return replace(on_paxos(case), plan=()) if kind in SCRIPTED else on_paxos(case)

@@ -16,6 +16,7 @@ from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.simulation.loop import VirtualLoop, virtual_loop
 from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.schedule import stream
+from paramserver.lab.simulation import replica_counts
 from paramserver.lab.simulation.calls import Caller, address_of, node_of
 from paramserver.lab.simulation.interface import System
 from paramserver.lab.simulation.node import founders
@@ -24,13 +25,19 @@ from paramserver.v1 import paramserver_pb2 as pb
 PAUSE_MS = (20, 400)
 """The delay between a response and the next request."""
 AGAIN_S = 0.1
+REPLICAS_SHARE = 0.15
+"""The share of the requests that change the number of replicas, if it varies."""
 CALL_TIMEOUT_S = 2.0
 
 
 class SimulatedOperator:
     """Sends random requests about these nodes and groups. It first admits the last of `nodes`."""
 
-    def __init__(self, system: System, nodes: Sequence[NodeId], groups: Sequence[GroupId]) -> None:
+    def __init__(
+        self, system: System, nodes: Sequence[NodeId], groups: Sequence[GroupId], *, varies_replicas: bool = False
+    ) -> None:
+        self._varies_replicas = varies_replicas
+        self._replicas = replica_counts.THREE
         self._system = system
         self._nodes = list(nodes)
         self._groups = list(groups)
@@ -89,13 +96,23 @@ class SimulatedOperator:
 
     async def _run(self) -> None:
         await self.admit_nodes()
+        is_first = True
         while not self._over:
             await asyncio.sleep(between(self._random, PAUSE_MS) / 1_000_000 * 1000)
             if self._over:
                 return
             self._asking = 1
-            await self._ask(*self._draw(self._random))
-            self._asking = 0
+            if self._varies_replicas and (is_first or self._random.random() < REPLICAS_SHARE):
+                await self._change_replicas()
+            else:
+                await self._ask(*self._draw(self._random))
+            self._asking, is_first = 0, False
+
+    async def _change_replicas(self) -> None:
+        wanted = replica_counts.other(self._replicas)
+        if await self._ask("set replicas", pb.ReshapeRequest(set_replicas=pb.SetReplicas(replicas=wanted))) is not None:
+            self._replicas = wanted
+            self._system.cluster.counts[replica_counts.change_to(wanted)] += 1
 
     def _draw(self, source: random.Random) -> tuple[str, pb.ReshapeRequest]:
         """Return a random request and the name of its kind. Some requests are deliberately impossible."""

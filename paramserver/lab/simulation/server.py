@@ -237,6 +237,7 @@ class Server(Process):
                 machine=config.machine,
                 protocol=config.protocol,
                 memory_capacity=memory,
+                first_replicas=config.replicas,
             ),
             catalogue=world.new_catalogue(data_groups(config.members, config.groups)),
             execution=assembly.Execution(
@@ -265,6 +266,7 @@ class Server(Process):
                 target_patience_s=world.target_patience_s,
                 heal_after_s=config.heal_after,
                 start_closed=config.start_closed,
+                first_replicas=config.replicas,
             ),
         )
         self._alarms = Alarms(

@@ -29,6 +29,7 @@ from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.roster import GroupSpec
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.consensus.simulation.wire import through_codec
+from paramserver.lab.simulation import replica_counts
 from paramserver.lab.simulation.calls import Service
 from paramserver.lab.simulation.changer import SimulatedChanger
 from paramserver.lab.simulation.course import Course
@@ -89,6 +90,7 @@ class SystemLoad:
         cutting: bool = False,
         mode: Mode = Mode.FIXED,
         stall_s: float | None = None,
+        varies_replicas: bool = False,
     ) -> None:
         """Create the workload for a seed.
 
@@ -101,7 +103,9 @@ class SystemLoad:
             cutting: That client also takes cuts, which pin all models at one moment for a backup.
             mode: In any mode except `FIXED`, training continues while workers join and leave.
             stall_s: If training makes no progress for this many seconds, a save uses the last complete step.
+            varies_replicas: The operator also changes the number of replicas.
         """
+        self._varies_replicas = varies_replicas
         self._stall_s = stall_s
         source = stream(seed, "training")
         spec = draw_spec(source)
@@ -166,7 +170,8 @@ class SystemLoad:
         for worker in self._workers:
             cluster.scheduler.after((50 + worker.rank * 13) * MS, worker.start)
         if self._reshaped:
-            self._operator = SimulatedOperator(self, list(cluster.nodes), [spec.group for spec in cluster.groups])
+            groups = [spec.group for spec in cluster.groups]
+            self._operator = SimulatedOperator(self, list(cluster.nodes), groups, varies_replicas=self._varies_replicas)
             self._operator.start()
         if self._changing:
             self._changer = self.changer(
@@ -481,6 +486,7 @@ def run_system_case(
         keeping=keeping,
         cutting=cutting,
         mode=mode,
+        varies_replicas=replica_counts.varies(case),
     )
     return run_load(case, load, spare=reshaped)
 

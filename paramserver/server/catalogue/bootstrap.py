@@ -15,11 +15,14 @@ from typing import NamedTuple
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId
 
 CATALOGUE_GROUP: GroupId = 0
-CATALOGUE_VOTERS_MAX = 5
-"""The maximum number of voters in the metadata group (group 0). More voters would slow down every decision without
-making a cluster of this size safer.
+REPLICA_COUNTS = (3, 5)
+"""The values of the cluster's setting for the number of replicas per group (I17 one-replica-count)."""
+REPLICAS_MIN = REPLICA_COUNTS[0]
+"""The smallest group that survives a failure. It is also the default."""
+_FIRST_CATALOGUE_VOTERS, _FIRST_DATA_VOTERS = 5, 3
+"""The sizes at which groups are founded. Nodes derive a group's first members again at each start, so these sizes
+must never change. Healing takes the groups from there to the cluster's setting.
 """
-DATA_REPLICAS = 3
 NODES_MAX = 64
 """The maximum length of the member list."""
 CLUSTER_ID_BYTES = 16
@@ -96,10 +99,10 @@ def layout(members: Mapping[NodeId, str], groups: int = 0) -> dict[GroupId, Conf
     An initial replica has the id of its node. Replicas that are added later must never get one of these ids.
     """
     nodes = sorted(members)
-    found = {CATALOGUE_GROUP: Configuration(voters=tuple(nodes[:CATALOGUE_VOTERS_MAX]))}
+    found = {CATALOGUE_GROUP: Configuration(voters=tuple(nodes[:_FIRST_CATALOGUE_VOTERS]))}
     for place in range(groups or len(nodes)):
         round_, first = divmod(place, len(nodes))
-        others = [nodes[(first + i) % len(nodes)] for i in range(1, min(DATA_REPLICAS, len(nodes)))]
+        others = [nodes[(first + i) % len(nodes)] for i in range(1, min(_FIRST_DATA_VOTERS, len(nodes)))]
         turn = round_ % len(others) if others else 0
         found[place + 1] = Configuration(voters=(nodes[first], *others[turn:], *others[:turn]))
     return found

@@ -21,6 +21,7 @@ from paramserver.server.catalogue.locks.records import AcquireLock, EndClaim, Lo
 from paramserver.server.catalogue.models.sharding import ShardingRule
 from paramserver.server.catalogue.placement.facts import Absences, ClusterFacts
 from paramserver.server.catalogue.placement.records import (
+    GroupShrunk,
     LeftoverDeleted,
     MoveAdvanced,
     MoveEnded,
@@ -450,6 +451,8 @@ def encode(envelope: CommandEnvelope) -> bytes:
             message.placement_rule, message.placement_groups[:] = int(rule), groups
         case MoveEnded(move, group, members, done):
             message.move_ended.CopyFrom(pb.MoveEnded(move=move, members=protos.from_members(group, members), done=done))
+        case GroupShrunk(group, members):
+            message.group_shrunk.CopyFrom(protos.from_members(group, members))
         case plain:
             fill(getattr(message, _PLAIN_NAMES[type(plain)]), plain)
     return PREFIX + message.SerializeToString(deterministic=True)
@@ -486,6 +489,8 @@ def _command(message: pb.CatalogueCommand) -> Command:
             ended = message.move_ended
             group, members = protos.to_members(ended.members)
             return MoveEnded(ended.move, group, members, ended.done)
+        case "group_shrunk":
+            return GroupShrunk(*protos.to_members(message.group_shrunk))
         case None:
             raise BadCommand("an unknown kind of command")
         case plain:

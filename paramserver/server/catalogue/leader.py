@@ -62,7 +62,7 @@ from paramserver.server.catalogue.placement.healer import Healer
 from paramserver.server.catalogue.placement.moved import Told, find, recording
 from paramserver.server.catalogue.placement.observations import NodeClient, Survey
 from paramserver.server.catalogue.placement.planning import Actions
-from paramserver.server.catalogue.placement.records import Reshape
+from paramserver.server.catalogue.placement.records import GroupShrunk, Reshape
 from paramserver.server.catalogue.placement.registrar import Registrar, Witness
 from paramserver.server.catalogue.placement.replica_moves import TARGET_PATIENCE_S, Mover
 from paramserver.server.catalogue.publishing.holds import Holds
@@ -152,6 +152,7 @@ class CatalogueLeader:
         target_patience_s: float = TARGET_PATIENCE_S,
         heal_after_s: float = 0.0,
         start_closed: bool = False,
+        first_replicas: int = 0,
     ) -> None:
         """Connect the leader to the rest of the server.
 
@@ -177,6 +178,7 @@ class CatalogueLeader:
             target_patience_s: How long a move waits for a target that cannot hold the new replica.
             heal_after_s: How long a node may lag before its replicas move. 0 turns healing off.
             start_closed: Whether this server asks for a new cluster to be closed.
+            first_replicas: The number of replicas per group to record if the cluster has none yet, or 0.
         """
         self._machine = machine
         self._propose = propose
@@ -193,6 +195,7 @@ class CatalogueLeader:
         self._check_streams = check_streams
         self._target_patience_s = target_patience_s
         self._heal_after_s = heal_after_s
+        self.first_replicas = first_replicas
         self._leases = LeaseClock(lease_ms)
         self._leadership: Leadership | None = None
         self._news = asyncio.Event()
@@ -243,8 +246,9 @@ class CatalogueLeader:
                 administration,
                 lambda: self._machine.placement,
                 commit=self._commit_own,
-                record=self._record_absences,
+                record=self._record_observed,
                 heal_after_s=self._heal_after_s,
+                first_replicas=self.first_replicas,
             )
             tasks.append(asyncio.create_task(healer.run(), name="healing"))
         self._leadership = Leadership(term, reconciler, administration, cuts, tasks, healer, registrar)
@@ -544,7 +548,9 @@ class CatalogueLeader:
         machine = self._machine
         mover = Mover(lambda: machine.placement, lambda: machine.groups, node_client, commit, self._target_patience_s)
         outdated_nodes = frozenset if self._witness is None else self._witness.outdated_nodes
-        return Administration(machine, node_client, mover, self._cluster, self._check_streams, outdated_nodes)
+        return Administration(
+            machine, node_client, mover, self._cluster, self._check_streams, outdated_nodes, self.lacking
+        )
 
     def _administering(self) -> Administration:
         administration = self.require_leadership().administration
@@ -658,9 +664,9 @@ class CatalogueLeader:
         if registrar is not None:
             await registrar.run()
 
-    async def _record_absences(self, absences: Absences) -> None:
+    async def _record_observed(self, observed: Absences | GroupShrunk) -> None:
         if self._witness is not None:
-            await self._quietly(absences)
+            await self._quietly(observed)
 
     async def _follow(self, node_client: NodeClient, told: Callable[[], tuple[Told, Container[NodeId]]]) -> None:
         """Record the new addresses of nodes that were restarted elsewhere."""

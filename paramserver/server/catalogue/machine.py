@@ -61,13 +61,9 @@ from paramserver.server.catalogue.commands import (
 )
 from paramserver.server.catalogue.locks import records as locks
 from paramserver.server.catalogue.models import rates, replacing, sharding, table
-from paramserver.server.catalogue.placement.facts import Absences, ClusterFacts
 from paramserver.server.catalogue.placement.records import (
-    LeftoverDeleted,
-    MoveAdvanced,
-    MoveEnded,
-    NodeRemoved,
     Placement,
+    PlacementCommand,
     Reshape,
     advance,
     register,
@@ -250,7 +246,7 @@ class CatalogueMachine:
             case OpenCluster():
                 self.closed = False
                 return CommandResult(ok=True)
-            case MoveAdvanced() | MoveEnded() | LeftoverDeleted() | NodeRemoved() | ClusterFacts() | Absences():
+            case _ if isinstance(command, PlacementCommand):
                 self.placement, answer = advance(self.placement, command)
                 return answer
             case AccessToken() | RevokeToken():

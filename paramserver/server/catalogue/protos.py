@@ -53,6 +53,7 @@ def from_directory(placement: Placement) -> pb.Directory:
         groups=[from_members(group, members) for group, members in placement.groups.items()],
         tokens=[from_token(token) for token in placement.tokens.values()],
         facts=from_facts(placement.facts),
+        replicas=placement.replicas,
         **previous_release.DIRECTORY,
     )
 

@@ -36,8 +36,8 @@ from paramserver.wire import messages
 from paramserver.wire.protos import spec_from_proto
 
 FORMAT = 8
-FORMAT_WITHOUT_CURVES = 7
-"""The previous release reads this format, so a snapshot keeps it while no model has scalars."""
+PREVIOUS_FORMAT = 7
+"""The previous release reads this format, so a snapshot keeps it until it needs a part of format 8."""
 READABLE = (1, 2, 3, 4, 5, 6, 7, 8)
 """The formats that this release can read. Each format added something:
 
@@ -47,7 +47,7 @@ READABLE = (1, 2, 3, 4, 5, 6, 7, 8)
     5: access tokens
     6: locks
     7: striped models
-    8: the curves of scalars
+    8: the curves of scalars, and the number of replicas
 """
 CHUNK_BYTES = 256 << 10
 RECORD_BYTES_MAX = 8 << 20
@@ -84,7 +84,7 @@ def write(
 
     def records() -> Iterator[pb.CatalogueRecord]:
         header = pb.CatalogueHeader(
-            format=FORMAT if curves else FORMAT_WITHOUT_CURVES,
+            format=FORMAT if curves or placement.replicas else PREVIOUS_FORMAT,
             next_model=next_model,
             next_session=next_session,
             next_move=placement.next_move,
@@ -93,6 +93,7 @@ def write(
             last_lock_token=locks.last_token,
             facts=protos.from_facts(placement.facts),
             absences=messages.build(pb.Absences, placement.absences) if placement.absences.nodes else None,
+            replicas=placement.replicas,
         )
         yield pb.CatalogueRecord(header=header)
         for node in placement.nodes.values():
@@ -196,6 +197,7 @@ def read(chunks: Iterable[Payload]) -> CatalogueContents:
         tokens=tokens,
         facts=messages.read(ClusterFacts, header.facts),
         absences=messages.read(Absences, header.absences),
+        replicas=header.replicas,
     )
     return CatalogueContents(
         next_model=header.next_model,

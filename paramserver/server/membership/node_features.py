@@ -17,6 +17,7 @@ from paramserver.server.features import (
     FULL_TABLES,
     NEVER_REQUIRED,
     OMITTED,
+    REPLICA_COUNT,
     RUNS,
     SCALARS,
     STARTS_OPEN,
@@ -99,6 +100,7 @@ class NodeFeatures:
         created = [info.create for info in infos]
         names = {name for create in created for name in needed(create.spec)}
         names |= {SCALARS} if self._parts.catalogue.curves else set()
+        names |= {REPLICA_COUNT} if self._parts.catalogue.placement.replicas or self._parts.groups.replicas else set()
         names |= {OMITTED for create in created if create.omits}
         names |= {RUNS for create in created if create.has_runs}
         names |= {ALL_PLANS for info in infos if info.needs_all_plans}

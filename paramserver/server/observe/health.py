@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.transport.fitness import Cause, State, Verdict
-from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, REPLICAS_MIN
 from paramserver.server.catalogue.placement.relevance import nodes_that_matter
 from paramserver.server.catalogue.state import NodeRecord, NodeState
 from paramserver.server.observe.node_status import (
@@ -26,7 +26,7 @@ from paramserver.server.observe.node_status import (
     leader_of,
     reached,
 )
-from paramserver.server.observe.redundancy import why_incomplete, why_unwritable
+from paramserver.server.observe.redundancy import failures_survived, why_incomplete, why_unwritable
 from paramserver.server.observe.zones import machine_warnings, zone_warnings
 
 OK, WARNING, UNAVAILABLE = "OK", "WARNING", "UNAVAILABLE"
@@ -48,6 +48,15 @@ class ClusterHealth:
     """The largest lag that a leader reports for each node, or None if a leader cannot measure it."""
     bottleneck: str
     """A sentence that names what limits training. It is empty if no worker is connected."""
+    replicas: int
+    """The cluster's setting for the number of replicas per group."""
+    failures_survived: int
+    """How many more servers may fail right now, whichever they are, before some group stops."""
+
+    @property
+    def redundancy(self) -> str:
+        more = f"{self.failures_survived or 'no'} more server failure{'s' * (self.failures_survived != 1)}"
+        return "" if self.level == UNAVAILABLE else f"replicas {self.replicas}: the cluster survives {more}"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -69,6 +78,7 @@ class _Survey:
     mattering: set[int]
     """The nodes that count towards the cluster's size, according to `nodes_that_matter`."""
     draining: set[int]
+    replicas: int
 
 
 def judge(
@@ -83,7 +93,8 @@ def judge(
             claims to be, and no node for draining.
     """
     survey = _survey(answers, groups, records)
-    findings, unwritable = _judge_groups(survey, _doubts(survey, records))
+    doubts = _doubts(survey, records)
+    findings, unwritable = _judge_groups(survey, doubts)
     absent = _absent(survey)
     problems = [
         *findings,
@@ -100,7 +111,8 @@ def judge(
     lags = {node.node: _lag_seconds(leaders, node.node) for node in survey.responding}
     peers = [peer for node in survey.nodes.values() if node.pace for peer in node.pace.peers]
     level = _level(outage, problems)
-    return ClusterHealth(level, summary, problems, survey.serving, lags, _bottleneck(survey.nodes, peers))
+    bottleneck, survived = _bottleneck(survey.nodes, peers), 0 if outage else _failures_survived(survey, doubts)
+    return ClusterHealth(level, summary, problems, survey.serving, lags, bottleneck, survey.replicas, survived)
 
 
 def _survey(answers: Sequence[Answer], groups: Iterable[int], records: Mapping[int, NodeRecord] | None) -> _Survey:
@@ -120,7 +132,18 @@ def _survey(answers: Sequence[Answer], groups: Iterable[int], records: Mapping[i
         holders=holders,
         mattering=nodes_that_matter({*nodes, *holders, *(one.node for one in silent)}, serves, holders),
         draining={number for number, one in (records or {}).items() if one.state is NodeState.DRAINING},
+        replicas=_replicas(members, nodes.get(serving[CATALOGUE_GROUP])),
     )
+
+
+def _replicas(members: Sequence[NodeReport], leader: NodeReport | None) -> int:
+    """Return the number of replicas per group. The metadata group's leader is the first to know of a change."""
+    return max((node.replicas for node in ([leader] if leader else members)), default=0) or REPLICAS_MIN
+
+
+def _failures_survived(survey: _Survey, doubts: Mapping[int, str]) -> int:
+    leaders = ((survey.nodes[survey.serving[group]], state) for group, state in survey.led.items())
+    return min(failures_survived(leader, state, survey.nodes, doubts) for leader, state in leaders)
 
 
 def _serving_leaders(
@@ -164,7 +187,7 @@ def _judge_groups(survey: _Survey, doubts: Mapping[int, str]) -> tuple[list[str]
         if cause := why_unwritable(leader, state, survey.nodes):
             unwritable.append(group)
             findings[f"cannot commit writes: {cause}"].append(group)
-        elif finding := why_incomplete(leader, state, survey.nodes, doubts, staying):
+        elif finding := why_incomplete(leader, state, survey.nodes, doubts, staying, survey.replicas):
             findings[finding].append(group)
     return [f"{_named(some)} {text}" for text, some in findings.items()], unwritable
 

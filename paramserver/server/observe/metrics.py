@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from paramserver.model.spec import Mode
 from paramserver.model.versions import may_be_published
+from paramserver.server.catalogue.bootstrap import REPLICAS_MIN
 from paramserver.server.catalogue.placement.relevance import nodes_that_matter
 from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.observe.disk_space import DiskSpace
@@ -129,6 +130,7 @@ class Metrics:
         yield _gauge(
             "cluster_nodes", "Nodes in the cluster, except those that are down and have no replica.", len(nodes)
         )
+        yield _gauge("cluster_replicas", "The setting for replicas per group.", status.replicas or REPLICAS_MIN)
         text = "1 for the state of healing, on the metadata group's leader: off, idle, waiting or repairing."
         yield _gauge("healing", text, {state: 1} if (state := self._healing()) else {}, ["state"])
         text = "1 while workers wait for a restore, on the nodes of the metadata group."

@@ -211,6 +211,8 @@ class NodeReport:
     """None if the status has no such report."""
     suspended: tuple[int, ...] = ()
     machine: str = ""
+    replicas: int = 0
+    """The cluster's number of replicas per group as this node knows it, or 0 for the default."""
     reads: tuple[ReadsReport, ...] = ()
     jobs: tuple[JobReport, ...] = ()
     awaited: tuple[AwaitedReport, ...] = ()

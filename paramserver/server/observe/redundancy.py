@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from itertools import combinations
 
 from paramserver.consensus.transport.fitness import State
-from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
+from paramserver.server.catalogue.bootstrap import REPLICAS_MIN
 from paramserver.server.observe.node_status import (
     Answer,
     GroupReport,
@@ -47,30 +47,50 @@ def why_unwritable(leader: NodeReport, state: GroupReport, nodes: Nodes) -> str:
 
 
 def why_incomplete(
-    leader: NodeReport, state: GroupReport, nodes: Nodes, doubts: Mapping[int, str], servers: int
+    leader: NodeReport, state: GroupReport, nodes: Nodes, doubts: Mapping[int, str], servers: int, replicas: int
 ) -> str:
     """Return how the group falls short of a full set of current voters, or an empty string.
 
     `doubts` gives the reason why a node must not be relied on, whatever it reports. `servers` is the number of nodes
-    that could hold a replica.
+    that could hold a replica, and `replicas` is the cluster's setting.
     """
     for voters in _quorums(state):
-        if len(voters) < DATA_REPLICAS <= servers:
-            return f"{FRAGILE}: only {len(voters)} of {DATA_REPLICAS} replicas; run paramserver rebalance"
-        found = {one.node: _why_not_ready(leader, state, one, nodes) for one in voters}
-        found |= {node: f"node {node} {doubt}" for node, doubt in doubts.items() if node in found}
-        causes = [cause for cause in found.values() if cause]
-        ready = [nodes[node] for node, cause in found.items() if not cause]
-        links = [
-            f"node {one.node} is not connected to node {other.node}"
-            for one, other in combinations(ready, 2)
-            if not _are_connected(one, other)
-        ]
-        if (causes or links) and 2 * (len(causes) + len(links) + 1) >= len(voters):
+        if len(voters) < REPLICAS_MIN <= servers:
+            return f"{FRAGILE}: only {len(voters)} of {replicas} replicas; run paramserver rebalance"
+        causes, links = _weaknesses(leader, state, voters, nodes, doubts)
+        if (causes or links) and _margin(voters, causes, links) < 1:
             return f"{FRAGILE}: {', '.join(sorted(causes + links))}"
-        if causes:
-            return f"cannot count on every voter: {', '.join(sorted(causes))}"
+        if causes or (links and replicas > REPLICAS_MIN):
+            return f"cannot count on every voter: {', '.join(sorted(causes or links))}"
+        if len(voters) < replicas > REPLICAS_MIN:
+            return f"cannot survive {replicas // 2} failures: only {len(voters)} of {replicas} replicas"
     return ""
+
+
+def failures_survived(leader: NodeReport, state: GroupReport, nodes: Nodes, doubts: Mapping[int, str]) -> int:
+    """Return how many more servers may fail, whichever they are, before the group stops."""
+    margins = (_margin(voters, *_weaknesses(leader, state, voters, nodes, doubts)) for voters in _quorums(state))
+    return max(0, min(margins, default=0))
+
+
+def _weaknesses(
+    leader: NodeReport, state: GroupReport, voters: Sequence[MemberReport], nodes: Nodes, doubts: Mapping[int, str]
+) -> tuple[list[str], list[str]]:
+    """Describe the voters that are not ready, and the missing connections between the others."""
+    found = {one.node: _why_not_ready(leader, state, one, nodes) for one in voters}
+    found |= {node: f"node {node} {doubt}" for node, doubt in doubts.items() if node in found}
+    ready = [nodes[node] for node, cause in found.items() if not cause]
+    links = [
+        f"node {one.node} is not connected to node {other.node}"
+        for one, other in combinations(ready, 2)
+        if not _are_connected(one, other)
+    ]
+    return [cause for cause in found.values() if cause], links
+
+
+def _margin(voters: Sequence[MemberReport], causes: Sequence[str], links: Sequence[str]) -> int:
+    """Return the number of voters beyond a majority. Each missing connection counts as the loss of one voter."""
+    return (len(voters) - 1) // 2 - len(causes) - len(links)
 
 
 def commit_indexes(answers: Sequence[Answer]) -> dict[int, int]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
+from paramserver.server.catalogue.bootstrap import REPLICAS_MIN
 from paramserver.server.observe.node_status import Answer, leaders, reached
 
 
@@ -26,7 +26,7 @@ def zone_warnings(answers: Sequence[Answer]) -> list[str]:
 def machine_warnings(answers: Sequence[Answer]) -> list[str]:
     """With fewer than three machines, no placement could survive the loss of each, so nothing is reported."""
     machines = {node.node: node.machine for node in reached(answers)}
-    if len(set(machines.values()) - {""}) < DATA_REPLICAS:
+    if len(set(machines.values()) - {""}) < REPLICAS_MIN:
         return []
     return [
         f"the loss of the machine of nodes {', '.join(str(n) for n in sorted(machines) if machines[n] == machine)} "
@@ -43,7 +43,7 @@ def _critical(answers: Sequence[Answer], domains: Mapping[int, str]) -> dict[str
     for node in reached(answers):
         for state in node.groups:
             voters = [member.node for member in state.members if member.role in ("voter", "incoming")]
-            if leading.get(state.group) != node.node or len(voters) < DATA_REPLICAS:
+            if leading.get(state.group) != node.node or len(voters) < REPLICAS_MIN:
                 continue
             for domain, count in Counter(domains.get(voter, "") for voter in voters).items():
                 if domain and len(voters) - count <= len(voters) // 2:

@@ -57,6 +57,8 @@ class Groups:
         """The nodes in the latest directory."""
         self.facts = ClusterFacts()
         """The facts in the latest directory."""
+        self.replicas = 0
+        """The number of replicas per group in the latest directory, or 0 if none was ever set."""
         self.moved: dict[NodeId, tuple[bytes, str]] = {}
         """Maps each node whose address has changed to (id of its data directory on disk, new address). An entry is
         removed once group 0 has recorded the new address.

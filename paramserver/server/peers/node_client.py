@@ -99,7 +99,6 @@ class GrpcNodeClient:
             successors={status.node: _unregistered(status) for status in waiting if self._has_same_protocol(status)},
             foundings={node: read(Founding, status.founding) for node, status in answers.items()},
             last_known={group: tuple(node for _, node in self._groups.places(group)) for group in self._groups.layout},
-            initial_sizes={group: len(initial.voters) for group, initial in self._groups.layout.items()},
             table_bytes=_table_bytes(answers.values()),
         )
 

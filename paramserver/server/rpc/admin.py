@@ -56,6 +56,8 @@ class ServerInfo:
     machine: str = ""
     protocol: str = RAFT
     memory_capacity: int = 0
+    first_replicas: int = 0
+    """The value of `--replicas`, or 0."""
 
 
 @dataclass(frozen=True)
@@ -154,6 +156,7 @@ class AdminService:
             state=self._state(),
             disk_full=self._sources.disk_full(),
             directory=self._groups.directory,
+            replicas=self._replicas() or me.first_replicas,
             zone=me.zone,
             machine=me.machine,
             founding=self._founding(),

@@ -29,6 +29,7 @@ from paramserver.server.catalogue.placement.observations import ObservedGroup
 from paramserver.server.catalogue.placement.planning import RebalanceProgress
 from paramserver.server.catalogue.placement.rebalancing import Rebalance
 from paramserver.server.catalogue.placement.records import NODES_MAX, Stage
+from paramserver.server.catalogue.placement.replica_count import SetReplicas
 from paramserver.server.catalogue.sessions import SessionProof
 from paramserver.server.config import split_address
 from paramserver.v1 import paramserver_pb2 as pb
@@ -78,6 +79,7 @@ class ReshapeService:
             ],
             behind=mover.behind(),
             founding=placement.facts.founding.id,
+            replicas=placement.replicas or self._leader.first_replicas or placement.replica_count,
         )
 
     def _waiting(self, move: draining.WaitingMove) -> pb.MoveDescription:
@@ -142,8 +144,10 @@ def admin_request_of(request: pb.ReshapeRequest) -> AdminRequest:
             if len(asked.drain) > NODES_MAX:
                 raise invalid("rebalance.drain", f"at most {NODES_MAX} nodes", len(asked.drain))
             return read(Rebalance, asked)
+        case "set_replicas":
+            return read(SetReplicas, request.set_replicas)
         case _:
-            kinds = "add, remove, replace, drain, move, cancel, transfer, rebalance"
+            kinds = "add, remove, replace, drain, move, cancel, transfer, rebalance, set_replicas"
             raise invalid("kind", f"one of {kinds}", "none of them")
 
 

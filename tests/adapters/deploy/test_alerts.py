@@ -109,8 +109,10 @@ def test_a_running_job_without_a_recent_version_fires_an_alert(stored_at, active
 @pytest.mark.parametrize(
     ("metrics", "alert"),
     [
-        ({"group_voters": 1, "cluster_nodes": 3}, "TooFewReplicas"),
-        ({"group_voters": 2, "cluster_nodes": 2}, ""),
+        ({"group_voters": 1, "cluster_nodes": 3, "cluster_replicas": 3}, "TooFewReplicas"),
+        ({"group_voters": 2, "cluster_nodes": 2, "cluster_replicas": 3}, ""),
+        ({"group_voters": 3, "cluster_nodes": 3, "cluster_replicas": 3}, ""),
+        ({"group_voters": 3, "cluster_nodes": 3, "cluster_replicas": 5}, "TooFewReplicas"),
         ({"peer_lag_seconds": LAG_S_MAX, "peer_limiting": 1, "peer_connected": 1, "peer_left_behind": 0}, ""),
         ({"peer_lag_seconds": LAG_S_MAX + 1}, "NodeBehind"),
         ({"peer_left_behind": 1}, "NodeBehind"),

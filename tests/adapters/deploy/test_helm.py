@@ -267,6 +267,20 @@ def test_the_grace_period_is_a_value(value: int | None, expected: int) -> None:
     assert f"terminationGracePeriodSeconds: {expected}\n" in rendered
 
 
+@pytest.mark.parametrize(
+    ("values", "expected"),
+    [
+        ({"replicas": 5, "groupReplicas": 5}, '{name: PARAMSERVER_REPLICAS, value: "5"}'),
+        ({"replicas": 5, "groupReplicas": 4}, "groupReplicas is 4; expected 3 or 5"),
+        ({"replicas": 4, "groupReplicas": 5}, "needs as many servers, but replicas is 4"),
+    ],
+)
+def test_the_number_of_replicas_per_group_is_a_value(values: dict[str, int], expected: str) -> None:
+    command = ["helm", "template", "paramserver", str(chart.CHART), "-f", "-"]
+    done = subprocess.run(command, input=yaml.dump(values), text=True, capture_output=True)
+    assert expected in done.stdout + done.stderr
+
+
 def test_a_zone_in_the_values_replaces_the_label(api: Daemons) -> None:
     release = Release(api, "zone")
     release.upgrade(environment={"PARAMSERVER_ZONE": "here"})

@@ -404,7 +404,7 @@ def test_versions_are_as_frequent_as_the_time_share_and_the_write_limit_allow(de
 
     A step takes one second, and each upload slows three steps.
     """
-    pacer, now, versions = pacing.Pacer(servers=3), 0.0, 0
+    pacer, now, versions = pacing.Pacer(), 0.0, 0
     while now < 86_400:
         pacer.step_ended(now := now + 1)
         if pacer.due(now):
@@ -418,7 +418,7 @@ def test_versions_are_as_frequent_as_the_time_share_and_the_write_limit_allow(de
 
 @pytest.mark.parametrize(("since_restart_s", "interval_s"), [(0, 20), (420, 30), (5000, 50)])
 def test_versions_are_more_frequent_for_a_while_after_a_restart(since_restart_s, interval_s):
-    pacer = pacing.Pacer(servers=3)
+    pacer = pacing.Pacer()
     pacer.resumed(0.0, size=1000, costs=[1.0])
     pacer.copied(since_restart_s, 0.0, 1000)
     pacer.uploaded(1.0)
@@ -430,7 +430,7 @@ def test_allocations_that_are_shorter_than_the_interval_keep_half_of_their_work(
     """The write limit allows a version every two hours. Each allocation is killed earlier, without a warning."""
     size, age_s = pacing.BYTES_PER_DAY // 12, 0
     for _ in range(5):
-        pacer, versions = pacing.Pacer(servers=3), [0]
+        pacer, versions = pacing.Pacer(), [0]
         pacer.stores_early = True
         pacer.resumed(0, size, costs=[1.0], age_s=age_s)
         for now in range(1, length_s):

@@ -6,6 +6,7 @@ import pytest
 import paramserver
 from paramserver import errors
 from paramserver.server.catalogue.models import table_groups
+from paramserver.server.catalogue.models.table_groups import parts_for
 from paramserver.server.shard.machine.machine import ShardMachine
 from paramserver.worker.push import gradients
 from tests.process.online_helpers import table
@@ -16,7 +17,7 @@ DENSE = {"w": np.zeros(3, np.float32)}
 @pytest.fixture
 def entries(cluster, monkeypatch):
     """The data groups' entries as they are applied. Tables are placed as on three servers."""
-    monkeypatch.setattr(table_groups, "DATA_REPLICAS", 3)
+    monkeypatch.setattr(table_groups, "parts_for", parts_for)
     applied, apply = [], ShardMachine.apply
     monkeypatch.setattr(ShardMachine, "apply", lambda self, entry: applied.append(entry) or apply(self, entry))
     return applied

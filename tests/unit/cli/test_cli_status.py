@@ -183,7 +183,8 @@ SERVED = "nodes respond; every group has a working leader"
 )
 def test_status_begins_with_the_health_and_its_reasons(responses: tuple[Answer, ...], expected: list[str]) -> None:
     shown = command.lines(responses, view=ClusterView(5, (node(3, state="removed", up=False),), (), (), ()))
-    assert shown[: shown.index("")] == expected
+    margin = [] if "UNAVAILABLE" in expected[0] else ["replicas 3: the cluster survives no more server failures"]
+    assert shown[: shown.index("")] == expected + margin
 
 
 def test_models_and_runs_precede_the_groups_and_internal_models_follow_them() -> None:
@@ -191,7 +192,7 @@ def test_models_and_runs_precede_the_groups_and_internal_models_follow_them() ->
     run = {"name": "gpt", "step": 7, "active": True, "storage": "servers", "versions": [{"age_s": 3}]}
     shown = command.lines((replace(SERVING, models=models),), stored=[run], view=NO_RECORDS)
     first = [line.split()[0] for line in shown if line]
-    assert first[:6] == ["health", "model", "digits", "run", "gpt", "cluster"]
+    assert first[:7] == ["health", "replicas", "model", "digits", "run", "gpt", "cluster"]
     assert first[-3:] == ["internal", "gpt", "gpt@7"]
 
 
@@ -213,4 +214,4 @@ def test_the_verdict_stays_visible_on_a_terminal(
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     assert len(shown()) < 24
     assert shown()[0] == piped[0] == f"health OK: 3 of 3 {SERVED}"
-    assert shown("--all") == [*piped, "", piped[0]]
+    assert shown("--all") == [*piped, "", piped[0], "replicas 3: the cluster survives 1 more server failure"]

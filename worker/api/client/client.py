@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
+import statistics
 import sys
 import threading
 import weakref
@@ -220,6 +221,11 @@ def budget_of(client: Client, timeout: float | None, what: str) -> Budget:
 def waits_for_opening(client: Client) -> bool:
     """Return whether the servers have just reported that the cluster is closed."""
     return client._routes.closed.is_current
+
+
+def replicas_per_group(client: Client) -> int:
+    """Return the number of replicas of most groups, which is the cluster's setting unless that is changing."""
+    return statistics.median_low(map(len, client._cluster.groups.values()))
 
 
 def set_access(client: Client, access: Access) -> None:

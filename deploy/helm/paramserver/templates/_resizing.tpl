@@ -15,6 +15,14 @@
 {{- define "paramserver.checkReplicas" -}}
 {{- $replicas := int .Values.replicas }}
 {{- $founders := include "paramserver.founders" . | int }}
+{{- with .Values.groupReplicas }}
+{{- if not (has (toString .) (list "3" "5")) }}
+{{- fail (printf "groupReplicas is %v; expected 3 or 5" .) }}
+{{- end }}
+{{- if lt $replicas (int .) }}
+{{- fail (printf "groupReplicas is %v, which needs as many servers, but replicas is %d; raise replicas" . $replicas) }}
+{{- end }}
+{{- end }}
 {{- $recorded := include "paramserver.installedFounders" . | int }}
 {{- if and $recorded (ne $recorded $founders) }}
 {{- fail (printf "founders is %d, but the cluster was founded by %d servers, which cannot change; remove the value" $founders $recorded) }}

@@ -1,4 +1,4 @@
-# A Raft group of three replicas survives the loss of one server, but not of two.
+# Three replicas survive the loss of one server. With five, another server may fail during an eviction.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -69,6 +69,9 @@ spec:
             {{- if ne (.Values.protocol | default "raft") "raft" }}
             - {name: PARAMSERVER_PROTOCOL, value: {{ .Values.protocol | quote }}}
             {{- end }}
+            {{- with .Values.groupReplicas }}
+            - {name: PARAMSERVER_REPLICAS, value: "{{ int . }}"}
+            {{- end }}
             {{- if .Values.startClosed }}
             - {name: PARAMSERVER_START_CLOSED, value: "true"}
             {{- end }}

@@ -9,6 +9,7 @@ from enum import Enum, auto
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.profile import Profile
 from paramserver.consensus.simulation.schedule import MS, stream
+from paramserver.lab.simulation import replica_counts
 from paramserver.lab.simulation.unattended.scenario import draw_unattended_case
 
 PAUSES_S = (0, 0.05, 0.05, 0.2, 0.2, 0.5, 1, 1.5)
@@ -58,6 +59,7 @@ class Kind(Enum):
     PAUSE_DATA = auto()
     OVERFLOW_ROW = auto()
     OVERFLOW_TENSOR = auto()
+    SET_REPLICAS = auto()
 
 
 class Level(Enum):
@@ -172,6 +174,18 @@ def draw_story(seed: int) -> Story:
         is_spread=source.random() < spread_share,
         is_replicated=Kind.CUT_POWER in kinds and source.random() < 0.7,
     )
+
+
+def story_of(case: Case) -> Story:
+    """Return the seed's story. If the number of replicas varies, the cluster starts with five, and may change that."""
+    story = draw_story(case.seed)
+    if not replica_counts.varies(case):
+        return story
+    source, events = stream(case.seed, "online replicas"), list(story.events)
+    for _ in range(source.choice((0, 1, 2, 2, 3))):
+        change = Event(Kind.SET_REPLICAS, source.randrange(1 << 30), source.choice(PAUSES_S))
+        events.insert(source.randint(0, len(events)), change)
+    return replace(story, events=tuple(events))
 
 
 def _draw_events(source: random.Random, kinds: list[Kind]) -> tuple[Event, ...]:

@@ -21,6 +21,7 @@ from paramserver.admin.requests import AdminError
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import stream
 from paramserver.errors import ParameterServerError, ProtocolError
+from paramserver.lab.simulation import replica_counts
 from paramserver.lab.simulation.online import counter
 from paramserver.lab.simulation.online.counter import NAME, ROWS_TO_DELETE, ROWS_TO_WRITE, SUMS
 from paramserver.lab.simulation.online.job import MUTED_S, Job
@@ -297,6 +298,12 @@ class Operators:
         request = pb.ReshapeRequest(drain=pb.DrainNode(node=node, undo=undo))
         what = f"ends the drain of server {node}" if undo else f"drains server {node}"
         self._start(what, "drains accepted", lambda client: self._admin(client).change(request))
+
+    def change_replicas(self, _source: random.Random) -> None:
+        """Switch between three and five replicas. A cluster with too few servers rejects five."""
+        wanted = self._stage.replicas = replica_counts.other(self._stage.replicas)
+        state = replica_counts.change_to(wanted)
+        self._start(f"sets {wanted} replicas", state, lambda client: self._admin(client).set_replicas(wanted))
 
 
 def _ones(rows: int) -> np.ndarray:

@@ -20,9 +20,10 @@ from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.report import Report
 from paramserver.errors import DeadlineExceeded, Unavailable
+from paramserver.lab.simulation import replica_counts
 from paramserver.lab.simulation.online import counter, outages, readers
 from paramserver.lab.simulation.online.data import Stream
-from paramserver.lab.simulation.online.events import Event, Kind, Level, Story, draw_story
+from paramserver.lab.simulation.online.events import Event, Kind, Level, Story, story_of
 from paramserver.lab.simulation.online.job import Job
 from paramserver.lab.simulation.online.laggards import Laggards
 from paramserver.lab.simulation.online.ledger import Ledger
@@ -51,13 +52,14 @@ ONLINE_STATES = (
     *("jobs resized", "tensors overflowed", "models opened without a majority", "reads beside a replica that lags"),
     *("restores with a corrupt file", "reads of an edit during half a step", "reads beside an older copy"),
     *("models loaded over others", "names reused", "names moved to another group"),
+    *replica_counts.CHANGES,
 )
 """The counters that a sweep must reach."""
 
 
 def run_online_case(case: Case, story: Story | None = None) -> Report:
     """Play a story, or else the seed's own. The report's plan tells what happened."""
-    story = story or draw_story(case.seed)
+    story = story or story_of(case)
     with tempfile.TemporaryDirectory(prefix="paramserver-sim-") as directory:
         plot = Plot(story, Stream(partitions=story.ranks + 1), Path(directory), story.uses_stream)
         events, copies = deque(story.events), list[Copy]()
@@ -124,6 +126,9 @@ class _Act:
     def _play(self) -> None:
         stage = self._stage
         stage.fleet.start_cluster()
+        if stage.replicas:
+            stage.fleet.conditions.replicas = stage.replicas
+            stage.fleet.settle()
         if self._origin is None:
             self._operators.create()
         else:
@@ -194,6 +199,7 @@ class _Act:
             Kind.RUN_OLDER_COPY: self._laggards.run_older_copy,
             Kind.SNAPSHOT: servers.snapshot,
             Kind.DRAIN: operators.drain,
+            Kind.SET_REPLICAS: operators.change_replicas,
             Kind.SAVE: operators.save,
             Kind.BACK_UP: operators.back_up,
             Kind.GROW: operators.grow,

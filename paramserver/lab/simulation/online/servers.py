@@ -34,7 +34,7 @@ class Servers:
         return all(end_s < self._stage.now_s for _, end_s in self._faults)
 
     def had_one_fault_at_most(self, since_s: float) -> bool:
-        """Return whether two of each group's three replicas have been sound since that time."""
+        """Return whether at most one replica of each group has been impaired since that time."""
         impaired = {machine for machine, end_s in self._faults if end_s + RECOVERY_S > since_s}
         if self._lost_data is not None:
             impaired.add(self._lost_data)

@@ -8,7 +8,7 @@ from dataclasses import replace
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.shrink import Shrunk
-from paramserver.lab.simulation.online.events import Story, draw_story
+from paramserver.lab.simulation.online.events import Story, story_of
 from paramserver.lab.simulation.online.run import run_online_case
 
 RUNS_MAX = 40
@@ -16,7 +16,7 @@ RUNS_MAX = 40
 
 def shrink_online_story(case: Case, report: Report, story: Story | None = None) -> Shrunk:
     """`report` must be the failing report of `story`, or else of the seed's own. The result's plan is the script."""
-    story = story or draw_story(case.seed)
+    story = story or story_of(case)
     tried: set[Story] = set()
     while len(tried) < RUNS_MAX:
         candidate = next((one for one in _simpler(story) if one not in tried), None)

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.errors import Violated
+from paramserver.lab.simulation import replica_counts
 from paramserver.lab.simulation.calls import address_of
 from paramserver.lab.simulation.online.data import Stream
 from paramserver.lab.simulation.online.events import Story
@@ -47,9 +48,11 @@ class Stage:
         self.ledger = ledger
         self.world = World(case, founders=min(case.nodes, FOUNDERS))
         self.fleet = Fleet(self.world, [Place(machine=str(number)) for number in range(case.nodes)])
+        self.replicas = replica_counts.FIVE if replica_counts.varies(case) else 0
+        """The number of replicas that was asked for last, or 0 for the default."""
         for machine in self.world.nodes.values():
             durability = REPLICATED if self.story.is_replicated else machine.config.durability
-            machine.config = replace(machine.config, lease_ms=LEASE_MS, durability=durability)
+            machine.config = replace(machine.config, lease_ms=LEASE_MS, durability=durability, replicas=self.replicas)
         self.stirred_s = 0.0
         """When the last event began or ended. Readers look more often after that."""
         self.replaced_s = 0.0

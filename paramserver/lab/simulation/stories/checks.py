@@ -101,6 +101,9 @@ class Checks:
         for group in self._stage.groups:
             if (leader := self.leader(key, group)) is None:
                 return "a group has no leader"
-            if any((group, voter) not in running for voter in leader.runtime.groups[group].configuration.voters):
+            voters = leader.runtime.groups[group].configuration.voters
+            if any((group, voter) not in running for voter in voters):
                 return "a voter does not run"
+            if len(voters) < self._truth.clusters[key].placement.replicas:
+                return "a group has too few voters"
         return ""

@@ -12,7 +12,7 @@ from paramserver.lab.simulation.unattended.machines import Machine
 from paramserver.lab.simulation.unattended.programs import sleep, wait_until
 from paramserver.lab.simulation.unattended.scenario import HEAL_AFTER_S
 from paramserver.lab.simulation.waivers import waive
-from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
+from paramserver.server.catalogue.bootstrap import REPLICAS_MIN
 from paramserver.server.catalogue.state import NodeState
 
 HEALING_S = 15 * HEAL_AFTER_S
@@ -80,7 +80,7 @@ class Ending:
         for machine in stage.running(site):
             if self._truth.mounted[machine].site != MAIN or self._is_in_other_cluster(self._truth.mounted[machine]):
                 stage.stop(machine)
-        while len(stage.running(site)) < DATA_REPLICAS and (free := self._address()):
+        while len(stage.running(site)) < REPLICAS_MIN and (free := self._address()):
             stage.start(site, free)
         self._list_running()
         if error := self._people.found(site, FOUNDING_S):
@@ -118,7 +118,10 @@ class Ending:
             raise Violated(f"progress: {self._shortfall(key)}; health: {self._checks.health(key).problems}")
 
     def _supply(self, key: bytes) -> None:
-        """Start new machines until three are there to stay, as an autoscaling group does."""
+        """Start new machines until one per replica is there to stay, as an autoscaling group does.
+
+        If the addresses are too few for five, an operator returns to three replicas.
+        """
         stage, truth = self._stage, self._truth
         records = truth.clusters[key].placement.nodes.values()
         going = {node.node_uuid for node in records if node.state is not NodeState.ACTIVE}
@@ -128,10 +131,14 @@ class Ending:
         staying = [
             one for one in stage.running(self._site) if one.server is None or truth.mounted[one].uuid not in going
         ]
-        for _ in range(DATA_REPLICAS - len(staying)):
+        replicas = truth.clusters[key].placement.replica_count
+        for _ in range(replicas - len(staying)):
             if (free := self._address()) is not None:
                 stage.start(self._site, free)
+                staying.append(free)
         self._list_running()
+        if len(set(staying)) < replicas > REPLICAS_MIN:
+            self._people.set_replicas(self._site, REPLICAS_MIN)
 
     def _shortfall(self, key: bytes) -> str:
         placement = self._truth.clusters[key].placement

@@ -9,6 +9,7 @@ from enum import Enum, auto
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.profile import Profile
 from paramserver.consensus.simulation.schedule import MS, stream
+from paramserver.lab.simulation import replica_counts
 from paramserver.lab.simulation.unattended.scenario import HEAL_AFTER_S, draw_unattended_case
 
 ADDRESSES = 8
@@ -41,6 +42,7 @@ class Kind(Enum):
     UNDO = auto()
     REMOVE = auto()
     WORK = auto()
+    SET_REPLICAS = auto()
 
 
 class Who(Enum):
@@ -140,6 +142,22 @@ def draw_story(seed: int) -> Story:
         has_names=source.random() < 0.3,
         is_supervised=source.random() < 0.6,
     )
+
+
+def story_of(case: Case) -> Story:
+    """Return the seed's story. If the number of replicas varies, five servers get five once a worker has come."""
+    story = draw_story(case.seed)
+    if not replica_counts.varies(case):
+        return story
+    source, events = stream(case.seed, "story replicas"), list(story.events)
+    worked = (at + 1 for at, event in enumerate(events) if event.kind is Kind.WORK and event.site == MAIN)
+    first = next(worked, len(events))
+    for _ in range(source.choice((0, 1, 1, 2))):
+        change = _event(source, Kind.SET_REPLICAS, pause_s=source.choice(PAUSES_S))
+        events.insert(source.randint(first, len(events)), change)
+    spares = _event(source, Kind.START_EMPTY, who=Who.TWO, pause_s=3)
+    events[first:first] = [spares, _event(source, Kind.SET_REPLICAS, pause_s=source.choice((0.3, 1, 2.5, 2.5)))]
+    return replace(story, events=tuple(events))
 
 
 def _founding(source: random.Random, site: str, founders: Who) -> list[Event]:

@@ -16,6 +16,7 @@ from paramserver.admin.requests import AdminError
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.errors import ParameterServerError
+from paramserver.lab.simulation import replica_counts
 from paramserver.lab.simulation.server import Server
 from paramserver.lab.simulation.stories.accidents import Scene
 from paramserver.lab.simulation.stories.checks import Checks
@@ -23,7 +24,6 @@ from paramserver.lab.simulation.stories.stage import Site, Stage
 from paramserver.lab.simulation.unattended.clients import SimulatedAdmin, SimulatedClient
 from paramserver.lab.simulation.unattended.machines import Machine
 from paramserver.lab.simulation.unattended.programs import Program, sleep
-from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
 from paramserver.server.catalogue.state import NodeState
 from paramserver.server.observe.health import OK
 from paramserver.v1 import paramserver_pb2 as pb
@@ -107,6 +107,19 @@ class People:
             self._stage.tell(f"{site.name}: {what} of node {server.config.node}")
             self.begin(what, partial(send, server.config.node))
 
+    def change_replicas(self, scene: Scene) -> None:
+        """Switch between three and five replicas."""
+        known = [server.parts.groups.replicas for server in _servers(self._stage.running(scene.site))]
+        self.begin("replicas", partial(self.set_replicas, scene.site, replica_counts.other(max(known, default=0))))
+
+    def set_replicas(self, site: Site, replicas: int) -> None:
+        self._stage.tell(f"{site.name}: cluster replicas {replicas}")
+        with self.client(site) as client, contextlib.suppress(AdminError):
+            admin = SimulatedAdmin(client, [site.address])
+            admin.timeout_s = TIMEOUT_S
+            admin.set_replicas(replicas)
+            self._stage.counts[replica_counts.change_to(replicas)] += 1
+
     def drain(self, scene: Scene, machines: list[Machine] | None = None) -> None:
         servers = _servers(scene.victims() if machines is None else machines)
         self.ask(scene.site, "drain", servers, lambda node: pb.ReshapeRequest(drain=pb.DrainNode(node=node)))
@@ -131,7 +144,7 @@ class People:
         self.begin("notice", take_away)
 
     def _has_room_without(self, site: Site, leaving: list[Machine]) -> bool:
-        """Return whether the site is one flawless cluster, of which three active servers stay."""
+        """Return whether the site is one flawless cluster, of which an active server per replica stays."""
         stage, running = self._stage, self._stage.running(site)
         keys, servers = {self._truth.mounted[machine].cluster for machine in running}, _servers(running)
         is_idle = all(program.finished for program in self.programs) and stage.is_calm()
@@ -141,7 +154,10 @@ class People:
             len(one.transport.connected) == len(running) - 1 for one in servers
         )
         staying = [one for one in _servers([one for one in running if one not in leaving]) if _is_active(one)]
-        return is_whole and len(staying) >= DATA_REPLICAS and self._checks.health(keys.pop()).level == OK
+        if not is_whole:
+            return False
+        health = self._checks.health(keys.pop())
+        return len(staying) >= health.replicas and health.level == OK
 
     def maintenance(self, scene: Scene) -> None:
         def request(node: NodeId) -> pb.ReshapeRequest:

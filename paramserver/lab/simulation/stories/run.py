@@ -11,10 +11,11 @@ from pathlib import Path
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.schedule import MS
+from paramserver.lab.simulation.replica_counts import CHANGES
 from paramserver.lab.simulation.stories.accidents import Accidents
 from paramserver.lab.simulation.stories.checks import Checks
 from paramserver.lab.simulation.stories.ending import Ending
-from paramserver.lab.simulation.stories.events import Event, Kind, Story, draw_story
+from paramserver.lab.simulation.stories.events import Event, Kind, Story, story_of
 from paramserver.lab.simulation.stories.people import People
 from paramserver.lab.simulation.stories.stage import Stage
 from paramserver.lab.simulation.stories.truth import RolledBack
@@ -31,6 +32,7 @@ STORY_STATES = (
     *("directories found outdated", "directories set aside", "directories excluded", "strict health passed"),
     *("voters moved", "voters rebuilt", "accepted: drain", "accepted: undo", "accepted: removal"),
     "machines that left in time",
+    *CHANGES,
 )
 """The counters that a sweep must reach."""
 
@@ -40,7 +42,7 @@ def run_story_case(
 ) -> Report:
     """Play a story, or else the seed's own, and then a written `script`. The report's plan tells what happened."""
     with tempfile.TemporaryDirectory(prefix="paramserver-sim-") as directory:
-        return _Performance(case, story or draw_story(case.seed), Path(directory), script).run()
+        return _Performance(case, story or story_of(case), Path(directory), script).run()
 
 
 class _Performance:
@@ -120,6 +122,7 @@ class _Performance:
             Kind.UNDO: lambda: people.undo(scene),
             Kind.REMOVE: lambda: people.remove(scene),
             Kind.WORK: lambda: people.work(scene),
+            Kind.SET_REPLICAS: lambda: people.change_replicas(scene),
         }
         if event.kind not in HARMLESS:
             stage.truth.exposed_clones.clear()

@@ -8,7 +8,7 @@ from dataclasses import replace
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.shrink import Shrunk, likeness
-from paramserver.lab.simulation.stories.events import Story, Who, draw_story
+from paramserver.lab.simulation.stories.events import Story, Who, story_of
 from paramserver.lab.simulation.stories.run import run_story_case
 
 RUNS_MAX = 80
@@ -16,7 +16,7 @@ RUNS_MAX = 80
 
 def shrink_story(case: Case, report: Report) -> Shrunk:
     """`report` must be the failing report of the seed's own story. The result's plan is the shorter script."""
-    story, runs, tried = draw_story(case.seed), 0, set[Story]()
+    story, runs, tried = story_of(case), 0, set[Story]()
     while runs < RUNS_MAX and (candidate := next((one for one in _simpler(story) if one not in tried), None)):
         tried.add(candidate)
         runs += 1

@@ -16,6 +16,7 @@ from paramserver.consensus.core.interface import GroupId
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import stream
 from paramserver.consensus.storage.memory import MemoryFileSystem
+from paramserver.lab.simulation import replica_counts
 from paramserver.lab.simulation.impaired.machines import Processor, Victim
 from paramserver.lab.simulation.impaired.scenario import Impairment
 from paramserver.lab.simulation.unattended.fleet import HEALING_S, Fleet
@@ -635,6 +636,20 @@ def a_worker_restarts(fleet: Fleet) -> bool:
     return True
 
 
+@episode
+def the_number_of_replicas_changes(fleet: Fleet) -> bool:
+    """Sometimes the operator changes it back at once, or a server dies while the groups grow or shrink."""
+    if not fleet.set_replicas(replica_counts.other(fleet.conditions.replicas)):
+        return False
+    sleep(fleet.random.uniform(0, 0.6))
+    if (chance := fleet.random.random()) < 0.15:
+        fleet.set_replicas(replica_counts.other(fleet.conditions.replicas))
+    elif chance < 0.4 and not fleet.stopped():
+        a_server_dies(fleet)
+    return True
+
+
+CHANGE_OF_REPLICAS = the_number_of_replicas_changes.__name__
 LONG = ("every_server_is_replaced_twice", "a_machine_expires_and_returns", "a_server_is_down_for_long")
 WITHOUT_FOUNDERS = ("the_founders_return_empty", "the_founders_found_a_second_cluster")
 COMMON = ("a_server_is_impaired", "a_server_is_impaired", "several_servers_die_at_once", "stopped_servers_return")
@@ -664,9 +679,13 @@ def draw_opening(seed: int, places: Sequence[Place], founders: int) -> str:
     return source.choice(names) if names and source.random() < 0.5 else ""
 
 
-def play_at_random(fleet: Fleet) -> None:
-    """Run two or three episodes, or one long one."""
-    names, left, founders = [*EPISODES, *COMMON], fleet.random.choice((2, 2, 3)), len(fleet.world.founders)
+def play_at_random(fleet: Fleet, *, varies_replicas: bool) -> None:
+    """Run two or three episodes, or one long one. With `varies_replicas`, the cluster first grows to five replicas."""
+    names = [name for name in (*EPISODES, *COMMON) if name != CHANGE_OF_REPLICAS]
+    left, founders = fleet.random.choice((2, 2, 3)), len(fleet.world.founders)
+    if varies_replicas:
+        play(fleet, CHANGE_OF_REPLICAS)
+        names += [CHANGE_OF_REPLICAS] * (len(names) // 4)
     if opening := draw_opening(fleet.world.seed, list(fleet.places.values()), founders):
         left -= play(fleet, opening)
     elif len(fleet.places) >= 2 * founders:  # Few clusters can outlive all their founders.

@@ -17,6 +17,7 @@ from paramserver.common.checksum import digest
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import MS, stream
+from paramserver.lab.simulation import replica_counts
 from paramserver.lab.simulation.calls import address_of
 from paramserver.lab.simulation.models import shard_digest
 from paramserver.lab.simulation.unattended import episodes
@@ -27,7 +28,7 @@ from paramserver.lab.simulation.unattended.fleet import HEALING_S
 from paramserver.lab.simulation.unattended.history import STEP, TABLE, WITH_TABLES, History, Job, State
 from paramserver.lab.simulation.unattended.load import ProgramLoad
 from paramserver.lab.simulation.unattended.machines import Machine
-from paramserver.lab.simulation.unattended.oracle import safety_of
+from paramserver.lab.simulation.unattended.oracle import REPLICAS, safety_of
 from paramserver.lab.simulation.unattended.programs import SECOND_US, sleep, wait_until
 from paramserver.lab.simulation.unattended.rescues import Rescues
 from paramserver.lab.simulation.unattended.scenario import HEAL_AFTER_S, Scenario
@@ -54,6 +55,7 @@ class FaultyRun(ProgramLoad):
         self._random = stream(case.seed, "unattended job")
         self._faults_ended = self._restart_is_wanted = self._may_have_stalled = False
         self._backups_begun = 0
+        self._varies_replicas = replica_counts.varies(case)
         self.tick = 0
         """The number of acknowledged ticks."""
         self.backups: list[Backup] = []
@@ -161,7 +163,7 @@ class FaultyRun(ProgramLoad):
             if not episodes.play(fleet, name):
                 raise Violated(f"the cluster does not allow the episode {name}")
         if not self._scenario.episodes:
-            episodes.play_at_random(fleet)
+            episodes.play_at_random(fleet, varies_replicas=self._varies_replicas)
         # Some servers stay down while the cluster must take a backup, a lock and a table.
         self._faults_ended, self._voters_at_start = True, at_start
 
@@ -186,12 +188,15 @@ class FaultyRun(ProgramLoad):
         fleet.wait(self._are_replicas_equal, "the last entries")
 
     def _is_as_safe_as_at_start(self) -> bool:
-        """Return whether each group is as safe as on its first servers, unless it has outgrown one of those."""
-        oracle = self.fleet.oracle
+        """Return whether each group is as safe as on its first servers, unless it has outgrown one of those.
+
+        A group need not keep more voters than the cluster's number of replicas.
+        """
+        oracle, replicas = self.fleet.oracle, self.fleet.conditions.replicas or REPLICAS
         if not all(map(self.world.leader, self.world.groups)) or oracle.shortfall():
             return False
         return all(
-            safety_of(oracle.healthy_voters(group)).is_at_least(safety_of(voters))
+            safety_of(oracle.healthy_voters(group)).is_at_least(safety_of(voters).with_replicas(replicas))
             for group, voters in self._voters_at_start.items()
             if all(oracle.has_room(machine, group) for machine in voters)
         )

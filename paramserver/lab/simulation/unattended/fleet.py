@@ -15,6 +15,7 @@ from paramserver.admin.requests import RequestRejected
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.simulation.errors import Violated
 from paramserver.consensus.simulation.schedule import MS, stream
+from paramserver.lab.simulation import replica_counts
 from paramserver.lab.simulation.calls import address_of
 from paramserver.lab.simulation.line import KEEPALIVE_US
 from paramserver.lab.simulation.unattended.clients import SimulatedAdmin, SimulatedClient
@@ -83,7 +84,7 @@ class Fleet:
             raise Violated(f"three runs of cluster init gave {results}")
         self.world.counts["clusters founded by init"] += 1
 
-    def request(self, **kind: pb.AddNode | pb.DrainNode | pb.MoveReplica | pb.TransferTo) -> None:
+    def request(self, **kind: pb.AddNode | pb.DrainNode | pb.MoveReplica | pb.TransferTo | pb.SetReplicas) -> None:
         """Send an operator's request. Raises `RequestRejected`."""
         self._operators += 1
         addresses = self.world.hosts()
@@ -93,12 +94,19 @@ class Fleet:
         finally:
             client.kill()
 
-    def try_request(self, **kind: pb.MoveReplica | pb.TransferTo) -> bool:
+    def try_request(self, **kind: pb.MoveReplica | pb.TransferTo | pb.SetReplicas) -> bool:
         try:
             self.request(**kind)
         except RequestRejected:
             return False
         return True
+
+    def set_replicas(self, replicas: int) -> bool:
+        """Ask for this number of replicas, and return whether the cluster has accepted it."""
+        if is_accepted := self.try_request(set_replicas=pb.SetReplicas(replicas=replicas)):
+            self.conditions.replicas = replicas
+            self.note(replica_counts.change_to(replicas))
+        return is_accepted
 
     # --- choosing victims
 
@@ -213,6 +221,8 @@ class Fleet:
         problems = self.health().problems
         if lagging := {node for group in self.world.groups for node in self.oracle.lagging_nodes(group)}:
             return all(any(f": node {node} " in one and "healing waits" in one for one in problems) for node in lagging)
+        if any(len(self.oracle.healthy_voters(group)) < self.conditions.replicas for group in self.world.groups):
+            return any("cannot grow" in problem for problem in problems)
         # Whether a zone or a machine may hold a majority is the oracle's judgment.
         others = [problem for problem in problems if not problem.startswith("the loss of")]
         return not others or bool(self.conditions.failing or self.conditions.doubtful or self.conditions.in_maintenance)

@@ -15,7 +15,6 @@ from paramserver.consensus.core.configuration import node_of
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId
 from paramserver.lab.simulation.unattended.machines import Machine
 from paramserver.lab.simulation.unattended.world import World
-from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP
 from paramserver.server.shard.machine.machine import ShardMachine
 
 REPLICAS, LARGE_GROUP = 3, 5
@@ -32,6 +31,8 @@ class Conditions:
     are unfit.
     """
     in_maintenance: dict[NodeId, Machine] = field(default_factory=dict)
+    replicas: int = 0
+    """The number of replicas that the script has set, or 0."""
 
     def must_replace(self, machine: Machine) -> bool:
         return machine in self.failing or (machine in self.doubtful and is_unfit(machine))
@@ -56,6 +57,9 @@ class Safety(NamedTuple):
     def is_at_least(self, other: Safety) -> bool:
         return all(mine >= theirs for mine, theirs in zip(self, other, strict=True))
 
+    def with_replicas(self, replicas: int) -> Safety:
+        return self._replace(lost_servers=min(self.lost_servers, replicas // 2))
+
 
 def safety_of(machines: Collection[Machine]) -> Safety:
     spare = (len(machines) - 1) // 2
@@ -70,6 +74,11 @@ def crowding_of(machines: Collection[Machine]) -> tuple[int, ...]:
     zones = Counter(machine.config.zone or machine.config.machine for machine in machines)
     hosts = Counter(machine.config.machine for machine in machines)
     return tuple(sum(max(0, voters - allowed) for voters in domains.values()) for domains in (zones, hosts))
+
+
+def _can_reach(wanted: int, voters: int, healthy: int, free: int) -> bool:
+    """Return whether a group could shrink to the wanted number of healthy voters, or grow to that number."""
+    return 0 < wanted <= healthy if voters > wanted else voters < wanted <= voters + free
 
 
 class Oracle:
@@ -136,36 +145,35 @@ class Oracle:
 
     def _shortfalls_of(self, group: GroupId, configuration: Configuration) -> Iterator[str]:
         healthy, protected = self.healthy_voters(group), self._conditions.in_maintenance
+        wanted = self._conditions.replicas
         free = [one for one in self.sound() if one not in healthy and one not in protected.values()]
         yield from (
             f"machine {one.node} keeps a former replica of group {group}" for one in free if group in one.handles
         )
         free = [machine for machine in free if self.has_room(machine, group)]
         where = f"group {group} is on machines {[machine.node for machine in healthy]}"
+        if _can_reach(wanted, len(configuration.voters), len(healthy), len(free)):
+            yield f"{where}, although it could have {wanted} voters"
         if lagging := self.lagging_nodes(group):
             due = [node for node in lagging if node not in protected]
             if due and free:
                 yield f"{where}, although machine {free[0].node} could replace node {due[0]}"
-            if due == lagging and len(healthy) >= REPLICAS:
+            if due == lagging and len(healthy) >= REPLICAS and len(configuration.voters) != wanted:
                 yield f"{where}, and keeps the useless voters of nodes {due}"
         elif all(map(self._conditions.must_replace, self._conditions.doubtful)):
-            present, fixed = safety_of(healthy), [machine for machine in healthy if machine in protected.values()]
-            is_large = group == CATALOGUE_GROUP and self._may_be_large(healthy, free)
-            for size in sorted({REPLICAS, len(configuration.voters), LARGE_GROUP if is_large else REPLICAS}):
-                for machines in combinations(healthy + free, size):
-                    if safety_of(machines) > present and all(machine in machines for machine in fixed):
-                        yield f"{where}, although it would be safer on {[machine.node for machine in machines]}"
-            for old, new in product(healthy, free):
-                if old not in fixed and crowding_of({*healthy, new} - {old}) < crowding_of(healthy):
-                    yield f"{where}, although it would be less crowded with {new.node} instead of {old.node}"
+            yield from (f"{where}, although {better}" for better in self._improvements(healthy, free))
 
-    def _may_be_large(self, voters: list[Machine], free: list[Machine]) -> bool:
-        """The metadata group returns to five voters. On several machines, it also grows to five from four."""
-        if len(self._world.founders) >= LARGE_GROUP:
-            return True
-        has_machines = len({machine.config.machine for machine in voters + free}) > 1
-        is_safe_with_four = any(safety_of([*voters, one]).is_at_least(safety_of(voters)) for one in free)
-        return has_machines and (is_safe_with_four or len(self._world.founders) > REPLICAS)
+    def _improvements(self, healthy: list[Machine], free: list[Machine]) -> Iterator[str]:
+        """Describe the better places for a group whose voters all keep up."""
+        protected, wanted = self._conditions.in_maintenance, self._conditions.replicas
+        present, fixed = safety_of(healthy), [machine for machine in healthy if machine in protected.values()]
+        for size in sorted({len(healthy), wanted if len(healthy) == wanted else REPLICAS}):
+            for machines in combinations(healthy + free, size):
+                if safety_of(machines) > present and all(machine in machines for machine in fixed):
+                    yield f"it would be safer on {[machine.node for machine in machines]}"
+        for old, new in product(healthy, free):
+            if old not in fixed and crowding_of({*healthy, new} - {old}) < crowding_of(healthy):
+                yield f"it would be less crowded with {new.node} instead of {old.node}"
 
     def has_room(self, machine: Machine, group: GroupId) -> bool:
         """A small server can receive a replica only while the group holds no part of a model."""

@@ -10,6 +10,7 @@ from pathlib import Path
 from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.report import Report
 from paramserver.lab.simulation.impaired.scenario import Impairment
+from paramserver.lab.simulation.replica_counts import CHANGES
 from paramserver.lab.simulation.unattended.backups import SOURCES
 from paramserver.lab.simulation.unattended.episodes import EPISODES
 from paramserver.lab.simulation.unattended.faulty_run import FaultyRun
@@ -19,6 +20,7 @@ from paramserver.lab.simulation.unattended.verification import Verification
 
 UNATTENDED_STATES = (
     *EPISODES,
+    *CHANGES,
     *(f"impairment: {one.value}" for one in Impairment if one is not Impairment.NONE),
     *("a server is killed", "a machine vanishes", "a repair's target fails", "a death beside an impairment"),
     *("clusters founded by init", "a new machine joins", "nodes expired", "directories set aside"),

@@ -97,7 +97,7 @@ class MemoryAdmission:
                 check_copy(new, needed, rows, reserved, hosted(machine.placement, survey), survey.memory)
             return new, groups
 
-        counts = table_groups.part_counts(spec, layout)
+        counts = table_groups.part_counts(spec, layout, machine.placement.replica_count)
         *fewer, most = [parts, *(count for count in counts if count > parts)] if 0 < parts <= len(layout) else counts
         for count in fewer:
             with contextlib.suppress(Refusal):

@@ -12,21 +12,23 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from typing import TypeAlias
 
 from paramserver.common.errors import Reason, Refusal, invalid
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, Home, NodeId
+from paramserver.server import features
 from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.models import table_groups
 from paramserver.server.catalogue.models.footprint import Footprints
-from paramserver.server.catalogue.placement import draining, planning, rebalancing, replacing
+from paramserver.server.catalogue.placement import draining, planning, rebalancing, replacing, replica_count
 from paramserver.server.catalogue.placement.observations import NodeClient, Survey, UnregisteredNode
 from paramserver.server.catalogue.placement.planning import Actions, LeaderTransfer, Regroup
 from paramserver.server.catalogue.placement.rebalancing import Rebalance
 from paramserver.server.catalogue.placement.records import FIRST_REPLICA, Leftover, Placement, Reshape
+from paramserver.server.catalogue.placement.replica_count import SetReplicas
 from paramserver.server.catalogue.placement.replica_moves import Mover
 from paramserver.server.catalogue.sessions import CommandResult
 from paramserver.server.catalogue.state import ModelRecord, NodeRecord, NodeState
@@ -83,7 +85,7 @@ class TransferTo:
 
 
 AdminRequest: TypeAlias = (
-    AddNode | RemoveNode | ReplaceNode | DrainNode | MoveReplica | CancelMove | TransferTo | Rebalance
+    AddNode | RemoveNode | ReplaceNode | DrainNode | MoveReplica | CancelMove | TransferTo | Rebalance | SetReplicas
 )
 
 Commit: TypeAlias = Callable[[Reshape], Awaitable[CommandResult]]
@@ -104,12 +106,14 @@ class Administration:
         cluster: bytes,
         check_streams: CheckStreams = lambda *_: None,
         outdated_nodes: Callable[[], frozenset[NodeId]] = frozenset,
+        lacking: Callable[[str], Sequence[NodeId]] = lambda _: (),
     ) -> None:
         self._machine = machine
         self._node_client = node_client
         self._cluster = cluster
         self._check_streams = check_streams
         self._outdated_nodes = outdated_nodes
+        self._lacking = lacking
         self._regroups = 0
         """How many changes of voters this leader has attempted without a move."""
         self.mover = mover
@@ -119,7 +123,8 @@ class Administration:
 
     def turn(self, request: AdminRequest) -> contextlib.AbstractAsyncContextManager[None]:
         """Return the lock to hold from `decide` through `carry_out`, so that repeated requests take turns."""
-        return self.turns if isinstance(request, Rebalance | ReplaceNode | MoveReplica) else contextlib.nullcontext()
+        takes_turns = isinstance(request, Rebalance | ReplaceNode | MoveReplica | SetReplicas)
+        return self.turns if takes_turns else contextlib.nullcontext()
 
     async def execute(self, request: AdminRequest, commit: Commit) -> tuple[Actions, list[int]]:
         """Carry out the request. Return its actions, and the numbers of the moves that they have started."""
@@ -171,6 +176,9 @@ class Administration:
                     rebalancing.decide(placement, survey, request, dry_run=dry_run), survey
                 )
                 return self._with_advice(actions, placement)
+            case SetReplicas(replicas):
+                self.require_replica_count()
+                return self._with_enough_streams(replica_count.decide(placement, survey, replicas), survey)
             case AddNode(address=address):
                 return planning.add(placement, survey, _present(newcomer), address)
             case RemoveNode(node):
@@ -188,6 +196,11 @@ class Administration:
                 return planning.cancel(placement, survey, group)
             case TransferTo(group, to_node):
                 return planning.transfer(placement, survey, group, to_node)
+
+    def require_replica_count(self) -> None:
+        """Raise `Refusal` if a node runs a release without this setting, even if that node holds no replica."""
+        older = sorted({*self._lacking(features.REPLICA_COUNT), *self._outdated_nodes()})
+        features.require(features.REPLICA_COUNT, lambda _: older, "setting the number of replicas")
 
     async def carry_out(self, actions: Actions, commit: Commit) -> list[int]:
         """Record the actions and transfer leaderships. Return the numbers of the moves that have begun."""
@@ -240,9 +253,8 @@ class Administration:
     def _with_advice(self, actions: Actions, placement: Placement) -> Actions:
         """Add the models that need more parts to the result of a rebalance."""
         assert actions.progress is not None
-        lines = table_groups.advice(
-            self._machine.models.values(), table_groups.staying_voters(placement.nodes, actions.layout)
-        )
+        layout = table_groups.staying_voters(placement.nodes, actions.layout)
+        lines = table_groups.advice(self._machine.models.values(), layout, placement.replica_count)
         return replace(actions, progress=replace(actions.progress, outcome=(*actions.progress.outcome, *lines)))
 
     async def _transfer(self, transfer: LeaderTransfer) -> None:
@@ -255,8 +267,7 @@ class Administration:
         observed, voters = regroup.observed, regroup.voters
         try:
             if observed.leader not in voters:
-                # The current leader is among the voters to remove, so transfer its leadership first. Only the metadata
-                # group ever shrinks, so that leader is this node.
+                # The current leader is among the voters to remove, so transfer its leadership first.
                 await self._node_client.transfer(observed, max(voters, key=lambda one: observed.match.get(one, 0)))
                 raise Refusal(Reason.NOT_READY, "its leadership was transferred first")
             await self._node_client.change(observed, voters=voters, learners=observed.configuration.learners)

@@ -28,12 +28,12 @@ from typing import TypeAlias
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
-from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, CATALOGUE_VOTERS_MAX, DATA_REPLICAS
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, REPLICA_COUNTS, REPLICAS_MIN
 
 GROUP_BYTES = 64 << 20
 """This is added to the size of each data group when loads are compared, so that empty groups spread evenly too."""
 UNLIMITED = 1 << 62
-ZONE_WEIGHT = CATALOGUE_VOTERS_MAX
+ZONE_WEIGHT = max(REPLICA_COUNTS)
 """Separating two voters by zone outweighs any separation by machine."""
 
 Voters: TypeAlias = tuple[NodeId, ...]
@@ -66,14 +66,16 @@ def rounds(
     sizes: Mapping[GroupId, int],
     stored: Mapping[GroupId, int] | None = None,
     *,
+    replicas: int = REPLICAS_MIN,
     drain_only: bool = False,
 ) -> list[Layout]:
     """Plan all rounds, and return the changed groups of each round with their new voters.
 
-    `sizes` gives the bytes of one replica of each group in memory, and `stored` those in its snapshot.
+    `sizes` gives the bytes of one replica of each group in memory, and `stored` those in its snapshot. `replicas`
+    is the cluster's number of replicas per group.
     """
     found: list[Layout] = []
-    while changes := Balance(hosts, layout, sizes, stored).next_round(drain_only=drain_only):
+    while changes := Balance(hosts, layout, sizes, stored, replicas).next_round(drain_only=drain_only):
         found.append(changes)
         layout = {**layout, **changes}
     return found
@@ -88,7 +90,9 @@ class Balance:
         layout: Layout,
         sizes: Mapping[GroupId, int],
         stored: Mapping[GroupId, int] | None = None,
+        replicas: int = REPLICAS_MIN,
     ) -> None:
+        self._replicas = replicas
         self._hosts = hosts
         self._layout = layout
         self._sizes = {group: sizes.get(group, 0) for group in layout}
@@ -141,12 +145,6 @@ class Balance:
         zone.
         """
         return _can_spread([self._zones[node] for node in self.targets], voters)
-
-    def _may_grow_to(self, sizes: Collection[int]) -> bool:
-        """Return whether a group of each size can survive the loss of any zone or machine if three voters can."""
-        levels = ([domains[node] for node in self.targets] for domains in (self._zones, self._machines))
-        separable = [domains for domains in levels if _can_spread(domains, DATA_REPLICAS)]
-        return len(self.targets) >= max(sizes) and all(_can_spread(one, size) for one in separable for size in sizes)
 
     def among(self, targets: Iterable[NodeId]) -> Balance:
         """Return a view in which only these nodes can receive replicas."""
@@ -209,31 +207,27 @@ class Balance:
             endangers = self._shortfall(kept) > 0 and not self._shortfall(voters)
             return len(set(keep) - set(kept)), down, endangers, self.crowding(kept), leaving
 
-        return min(combinations(voters, DATA_REPLICAS), key=faults)
+        return min(combinations(voters, REPLICAS_MIN), key=faults)
+
+    def may_shrink(self, voters: Voters) -> bool:
+        """Return whether three voters may replace these, which are too many or are halfway to five."""
+        return len(voters) > REPLICAS_MIN and len(voters) != self._replicas
 
     def size(self, group: GroupId) -> int:
-        """Return the number of voters that the group should have."""
-        present = len(self._layout[group])
-        if group != CATALOGUE_GROUP or len(self.targets) < DATA_REPLICAS:
-            return max(present, min(DATA_REPLICAS, len(self.targets)))
-        # Voters are added one at a time, so each intermediate size must survive the loss of a zone. With exactly three
-        # zones, the group therefore stays at three voters. Five voters (2+2+1) would be safe, but four voters (2+1+1)
-        # need a quorum of three, which the loss of the first zone would break.
-        on_the_way = range(min(max(present, DATA_REPLICAS) + 1, CATALOGUE_VOTERS_MAX), CATALOGUE_VOTERS_MAX + 1)
-        return CATALOGUE_VOTERS_MAX if self._may_grow_to(on_the_way) else DATA_REPLICAS
+        """Return the number of voters that the group should have.
 
-    def restored_size(self, group: GroupId, initial_size: int) -> int:
-        """Return the number of voters that the group should have without an operator's request.
-
-        A group that was founded with more than three voters gets five, if the failure domains allow that. On a single
-        machine, more voters protect against little, so a group there only gets back the five of its founding.
+        If the nodes are too few for the cluster's setting, a group keeps a full set of voters. It does not grow to
+        four, which would survive no more failures than three.
         """
-        has_domains = self._has_machines or len({host.zone for host in self._hosts.values()} - {""}) > 1
-        was_large = initial_size > DATA_REPLICAS if has_domains else initial_size == CATALOGUE_VOTERS_MAX
-        if was_large and self._may_grow_to([CATALOGUE_VOTERS_MAX]):
-            return CATALOGUE_VOTERS_MAX
-        size = self.size(group)
-        return size if has_domains and size >= DATA_REPLICAS else min(size, len(self._layout[group]))
+        present, usable = len(self._layout[group]), len(self.targets)
+        if usable >= self._replicas:
+            return self._replicas
+        return present if present >= self._replicas or present > usable else min(usable, REPLICAS_MIN)
+
+    @property
+    def has_domains(self) -> bool:
+        """Whether the nodes are on several machines or in several zones."""
+        return self._has_machines or len({host.zone for host in self._hosts.values()} - {""}) > 1
 
     def _change(self, group: GroupId, *, drain_only: bool) -> Voters:
         voters, size = self._layout[group], self.size(group)
@@ -298,13 +292,13 @@ class Balance:
     def shrunk_for_drain(self, group: GroupId, lagging: Collection[NodeId] = ()) -> Voters:
         """Return the three voters to keep if the remaining nodes or zones are too few for more, or else nothing."""
         voters = self._layout[group]
-        if len(voters) <= DATA_REPLICAS or len(self.targets) < DATA_REPLICAS:
+        if not self.may_shrink(voters) or len(self.targets) < REPLICAS_MIN:
             return ()
         free = sum(node not in voters and self.fits(group, node) for node in self.targets)
         lacks_nodes = free < sum(self._hosts[node].leaving for node in voters)
-        lacks_zones = self.can_spread(DATA_REPLICAS) and not self.can_spread(len(voters))
+        lacks_zones = self.can_spread(REPLICAS_MIN) and not self.can_spread(len(voters))
         healthy = {node for node in voters if self._hosts[node].up and node not in lagging}
-        is_due = (lacks_nodes or lacks_zones) and len(healthy) >= DATA_REPLICAS
+        is_due = (lacks_nodes or lacks_zones) and len(healthy) >= REPLICAS_MIN
         return self.shrunk(voters, keep=healthy) if is_due else ()
 
     def draining_move(

@@ -13,8 +13,9 @@ from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
+from paramserver.server.catalogue.bootstrap import REPLICAS_MIN
 from paramserver.server.catalogue.placement import healing, planning, rebalancing
-from paramserver.server.catalogue.placement.balance import Balance, Layout
+from paramserver.server.catalogue.placement.balance import Layout
 from paramserver.server.catalogue.placement.observations import Survey
 from paramserver.server.catalogue.placement.planning import Actions, RebalanceProgress, nodes_of, standing
 from paramserver.server.catalogue.placement.records import Placement, Reshape
@@ -40,7 +41,7 @@ def decide(placement: Placement, survey: Survey, numbers: Sequence[NodeId], *, m
     wished, marked = planning.with_drains(placement, numbers)
     ahead, layouts = rebalancing.forecast(wished, survey, drain_only=True)
     hosts, final = planning.hosts_of(wished, survey), layouts[-1]
-    balance = Balance(hosts, final, survey.reserved, survey.stored)
+    balance = planning.balance_of(wished, survey, hosts, final)
     if marked:
         _check(placement, wished, survey, final, [node.node for node in marked])
 
@@ -117,7 +118,7 @@ def _check(before: Placement, wished: Placement, survey: Survey, final: Layout, 
         return
     group, _ = (own or left)[0]
     hosts = planning.hosts_of(wished, survey)
-    balance = Balance(hosts, final, survey.reserved, survey.stored)
+    balance = planning.balance_of(wished, survey, hosts, final)
     if free := [node for node in balance.targets if node not in final[group]]:
         raise planning.no_room(survey, balance.used, balance.on_disk, group, free)
     voters, usable = len(final[group]), len(balance.targets)
@@ -131,5 +132,6 @@ def _check(before: Placement, wished: Placement, survey: Survey, final: Layout, 
         f"{usable} node{'s' * (usable != 1)} for {voters} replica{'s' * (voters != 1)}{notes}: add a node first",
         condition=Condition.NODE_SILENT if down else "",
         group=group,
-        hint="start a server with --join-cluster, or run paramserver node add N=host:port",
+        hint="start a server with --join-cluster, or run paramserver node add N=host:port"
+        + f", or run paramserver cluster replicas {REPLICAS_MIN}" * (REPLICAS_MIN <= usable < wished.replica_count),
     )

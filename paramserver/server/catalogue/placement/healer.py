@@ -13,13 +13,13 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import NodeId
-from paramserver.server.catalogue.placement import absences, draining, healing
+from paramserver.server.catalogue.placement import absences, draining, healing, replica_count
 from paramserver.server.catalogue.placement.absences import Delays, Sample
 from paramserver.server.catalogue.placement.administration import Administration
 from paramserver.server.catalogue.placement.facts import Absences
 from paramserver.server.catalogue.placement.healing import Kind, Repair
 from paramserver.server.catalogue.placement.observations import Survey
-from paramserver.server.catalogue.placement.records import Placement, Reshape
+from paramserver.server.catalogue.placement.records import GroupShrunk, Placement, Reshape
 from paramserver.server.catalogue.sessions import CommandResult
 from paramserver.server.catalogue.state import NodeState
 
@@ -29,15 +29,16 @@ CHECK_S = 5.0
 ALERT_CHECK_S = 1.0
 """The interval between checks at the start of a term, during repairs, and while some node has lagging voters."""
 DRAIN_CHECK_S = 0.2
-"""The interval while a drain makes progress. Its machine may have only seconds left."""
+"""The interval while a drain, whose machine may have only seconds left, or a change of the replica count progresses."""
 CHECKS_PER_DELAY = 4
 """With a short `--heal-after`, the intervals shrink so that this many checks fit into it."""
 
 
 class Healer:
-    """Heals during one term. `commit` records a change or raises `Refusal`, and `record` stores the absences.
+    """Heals during one term. `commit` records a change or raises `Refusal`, and `record` stores an observation.
 
-    If `heal_after_s` is 0, the healer only works off drains.
+    If `heal_after_s` is 0, the healer only works off drains and follows the number of replicas. `first_replicas` is the
+    number to record if the cluster has none yet, or 0.
     """
 
     def __init__(
@@ -46,25 +47,31 @@ class Healer:
         placement: Callable[[], Placement],
         *,
         commit: Callable[[Reshape], Awaitable[CommandResult]],
-        record: Callable[[Absences], Awaitable[object]],
+        record: Callable[[Absences | GroupShrunk], Awaitable[object]],
         heal_after_s: float,
+        first_replicas: int = 0,
     ) -> None:
         self._administration = administration
         self._placement = placement
         self._commit = commit
         self._record = record
         self._heal_after_s = heal_after_s
+        self._first_replicas = first_replicas
         self._delays = Delays.of(heal_after_s)
         self._absences = placement().absences
         self._sampled: tuple[float, Sample] | None = None
         """The time and the result of the previous check."""
         self._is_alert = True
         self._waiting: tuple[str, ...] = ()
+        self._unrecorded: tuple[str, ...] = ()
+        """Why `first_replicas` has not been recorded."""
         self._waiting_directory = 0
         """The version of the cluster directory for which `_waiting` holds."""
         self._repairing = False
         self._draining: set[NodeId] = set()
-        self._drains_changed = asyncio.Event()
+        self._replicas = placement().replicas
+        self._is_resizing = False
+        self._requests_changed = asyncio.Event()
         self._is_hurried = False
         self.obstacles: Mapping[NodeId, str] = {}
         """For each draining node, why one of its replicas has no target."""
@@ -79,26 +86,30 @@ class Healer:
     def lines(self) -> list[str]:
         """Return what healing does, or why it waits."""
         is_current = self._waiting_directory == self._placement().directory
-        return [*self._activities(), *(self._waiting if is_current else ())]
+        unrecorded = () if self._replicas else self._unrecorded
+        return [*self._activities(), *(self._waiting if is_current else ()), *unrecorded]
 
     def _activities(self) -> list[str]:
         left = Counter(move.why for move in self._placement().moves.values() if move.is_healing)
         return [f"{why}; moves left: {count}" for why, count in left.items()]
 
     def poke(self) -> None:
-        """Check at once if a drain has begun or ended."""
+        """Check at once if a drain has begun or ended, or if the number of replicas has changed."""
         found = {number for number, node in self._placement().nodes.items() if node.state is NodeState.DRAINING}
         if found != self._draining:
             self._draining, self._is_hurried = found, bool(found)
-            self._drains_changed.set()
+            self._requests_changed.set()
+        if self._placement().replicas != self._replicas:
+            self._replicas, self._is_resizing = self._placement().replicas, True
+            self._requests_changed.set()
 
     async def run(self) -> None:
         self.poke()
         while True:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._interval_s()):
-                    await self._drains_changed.wait()
-            self._drains_changed.clear()
+                    await self._requests_changed.wait()
+            self._requests_changed.clear()
             try:
                 await self._check()
             except Refusal as refusal:
@@ -107,33 +118,51 @@ class Healer:
                 log.exception("healing failed")
 
     def _interval_s(self) -> float | None:
-        interval_s = DRAIN_CHECK_S if self._is_hurried else ALERT_CHECK_S if self._is_alert else CHECK_S
+        is_hurried = self._is_hurried or self._is_resizing
+        interval_s = DRAIN_CHECK_S if is_hurried else ALERT_CHECK_S if self._is_alert else CHECK_S
         if self._heal_after_s:
             return min(interval_s, self._heal_after_s / CHECKS_PER_DELAY)
-        return interval_s if self._draining else None
+        return interval_s if self._draining or self._replicas or self._first_replicas else None
 
     async def _check(self) -> None:
+        await self._record_first_replicas()
         before = self._placement()
         placement, survey = await self._administration.observe()
         if placement.nodes != before.nodes:  # The survey asked for the earlier data directories.
             return
+        for shrunk in replica_count.unrecorded_shrinks(placement, survey):
+            await self._record(shrunk)
         if self._heal_after_s:
             self._count_absences(placement, survey)
             if self._absences != placement.absences:
                 await self._record(self._absences)
             decision = healing.decide(placement, survey, self._absences, self._delays)
         else:
-            decision = healing.decide_drains(placement, survey)
+            decision = healing.decide_requested(placement, survey)
         self._report(placement, decision.waiting)
         self.obstacles = decision.obstacles
         waiting = {one.node for one in draining.waiting_moves(placement, survey)}
         moving = {move.from_node for move in placement.moves.values()} & self._draining
         self._is_hurried = bool(moving or waiting - decision.obstacles.keys())
+        self._is_resizing = self._is_resizing and bool(decision.repairs or placement.moves)
         is_degraded = any(map(survey.lagging_voters, placement.nodes.values()))
         is_electing = any(not observed.serving for observed in survey.groups.values())
         self._is_alert = is_degraded or is_electing or self._repairing or bool(decision.repairs or waiting)
         if decision.repairs:
             await self._start(decision.repairs, before)
+
+    async def _record_first_replicas(self) -> None:
+        """Record the number from `--replicas`, once every node supports it."""
+        if not self._first_replicas or self._placement().replicas:
+            return
+        async with self._administration.turns:
+            try:
+                self._administration.require_replica_count()
+            except Refusal as refusal:
+                self._unrecorded = (f"--replicas {self._first_replicas} does not apply yet: {refusal.message}",)
+                return
+            if not self._placement().replicas:
+                await self._commit(replica_count.command(self._first_replicas))
 
     def _count_absences(self, placement: Placement, survey: Survey) -> None:
         now_s, sample = asyncio.get_running_loop().time(), absences.sample(placement, survey)
@@ -143,10 +172,12 @@ class Healer:
         self._sampled = now_s, sample
 
     async def _start(self, repairs: Sequence[Repair], planned_from: Placement) -> None:
-        """Carry out the repairs, unless the nodes or the moves have changed since the survey began."""
+        """Carry out the repairs, unless the nodes, moves or number of replicas have changed since the survey began."""
         async with self._administration.turns:
             now = self._placement()
             if (now.nodes, now.next_move) != (planned_from.nodes, planned_from.next_move):
+                return
+            if now.replicas != planned_from.replicas:
                 return
             for repair in repairs:
                 if repair.kind is Kind.DRAIN:

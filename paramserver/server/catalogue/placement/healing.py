@@ -4,7 +4,8 @@
 repairs in the order of their urgency. Healing never asks why a voter lags. A change of members needs the group's
 majority, so it is safe in any partition, and a needless one costs only a copy.
 
-The same planner empties the draining nodes (I10 drains), without a delay and even if healing is turned off.
+The same planner empties the draining nodes (I10 drains), and takes the groups to the number of replicas that an
+operator has set (I17 one-replica-count). It does both without a delay, and even if healing is turned off.
 
 Only these things are left alone: a group without a leader, a data directory that such a group may need, and a node in
 maintenance. The functions are pure; `healer.py` calls them.
@@ -13,17 +14,17 @@ maintenance. The functions are pure; `healer.py` calls them.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import field, replace
 from enum import Enum
 
 from paramserver.common.errors import Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
-from paramserver.server.catalogue.bootstrap import DATA_REPLICAS
+from paramserver.server.catalogue.bootstrap import REPLICAS_MIN
 from paramserver.server.catalogue.placement import planning
 from paramserver.server.catalogue.placement.absences import Delays
-from paramserver.server.catalogue.placement.balance import Balance, Voters
+from paramserver.server.catalogue.placement.balance import Voters
 from paramserver.server.catalogue.placement.facts import Absences
 from paramserver.server.catalogue.placement.moved import has_lost_address
 from paramserver.server.catalogue.placement.observations import ObservedGroup, Survey
@@ -77,6 +78,11 @@ def decide_drains(placement: Placement, survey: Survey) -> Decision:
     return Planner(placement, replace(survey, silent=()), placement.absences, Delays.of(0)).decide_drains()
 
 
+def decide_requested(placement: Placement, survey: Survey) -> Decision:
+    """Decide only what operators have asked for: the drains, and the number of replicas."""
+    return Planner(placement, replace(survey, silent=()), Absences(), Delays.of(0)).decide_requested()
+
+
 class Planner:
     """Makes one decision."""
 
@@ -90,7 +96,7 @@ class Planner:
         self._lost = {number: survey.lost_voters(node) for number, node in self._nodes.items()}
         sound = frozenset(filter(survey.is_sound, self._nodes))
         hosts = planning.hosts_of(placement, replace(survey, up=sound))
-        self._balance = Balance(hosts, planning.layout_of(placement, survey), survey.reserved, survey.stored)
+        self._balance = planning.balance_of(placement, survey, hosts, planning.layout_of(placement, survey))
         for move in planning.continuing_moves(placement):
             if move.group in survey.groups and move.from_node not in (0, move.to_node):
                 self._balance.occupy(move.group, move.from_node)
@@ -103,19 +109,25 @@ class Planner:
         self._repairs: list[Repair] = []
         self._reasons: dict[NodeId, str] = {}
         """For each node that is not being repaired, the first obstacle."""
+        self._too_small: dict[GroupId, str] = {}
+        """For each group that cannot grow to the number of replicas, the reason."""
 
     def decide(self) -> Decision:
-        groups = [observed for _, observed in sorted(self._survey.groups.items()) if self._may_change(observed)]
+        groups = self._changeable()
         for number in self._survey.successors:
             self._admit(self._nodes[number])
         degraded = [observed for observed in groups if self._lagging_in(observed)]
+        self._shrink_to_count(groups)
         for observed in degraded:
-            self._restore(observed)
+            if observed.group not in self._changed:
+                self._restore(observed)
         self._drain()
+        self._grow_to_count(groups)
         # A voter that has missed the survey may keep up, but its zone and its machine are unknown.
         staying = self._survey.up - self._draining
         for observed in groups:
-            if observed not in degraded and staying.issuperset(observed.voter_nodes()):
+            is_left = observed not in degraded and observed.group not in self._changed
+            if is_left and staying.issuperset(observed.voter_nodes()):
                 self._improve(observed)
         self._delete_former_replicas({observed.group for observed in groups})
         for node in self._nodes.values():
@@ -126,11 +138,21 @@ class Planner:
         self._drain()
         return self._decision(self._draining)
 
+    def decide_requested(self) -> Decision:
+        groups = self._changeable()
+        self._shrink_to_count(groups)
+        self._drain()
+        self._grow_to_count(groups)
+        if self._placement.replicas:
+            self._delete_former_replicas({observed.group for observed in groups})
+        return self._decision(self._draining)
+
     def _decision(self, explained: Collection[NodeId]) -> Decision:
         for (kind, subject), moves in self._moves.items():
             self._record(kind, subject, moves=tuple(moves))
         repairs = sorted(self._repairs, key=lambda repair: list(Kind).index(repair.kind))
         waiting = [self._why_waiting(self._nodes[number]) for number in sorted(explained)]
+        waiting += [self._why_too_small()]
         obstacles = {number: reason for number, reason in self._reasons.items() if number in self._draining}
         return Decision(tuple(repairs), tuple(filter(None, waiting)), obstacles)
 
@@ -141,6 +163,9 @@ class Planner:
 
     def _may_change(self, observed: ObservedGroup) -> bool:
         return self._is_led(observed.group) and observed.settled and self._placement.move_of(observed.group) is None
+
+    def _changeable(self) -> list[ObservedGroup]:
+        return [observed for _, observed in sorted(self._survey.groups.items()) if self._may_change(observed)]
 
     def _stopped_groups_on(self, node: NodeId) -> list[GroupId]:
         """Return the groups without a leader that may have a member on the node, according to any source."""
@@ -178,7 +203,7 @@ class Planner:
                 self._move(Kind.REPLACE, observed, *best[1:])
                 return
         healthy = tuple(node for node in observed.voter_nodes() if node not in lagging)
-        if due == lagging and len(healthy) >= DATA_REPLICAS:
+        if due == lagging and len(healthy) >= REPLICAS_MIN and self._balance.may_shrink(observed.voter_nodes()):
             self._shrink(observed, self._kept(healthy))
         else:
             self._reasons = dict.fromkeys(due, self._why_no_target(observed)) | self._reasons
@@ -221,6 +246,32 @@ class Planner:
         moves = [move for move in planning.continuing_moves(self._placement) if move.from_node in self._draining]
         return DRAIN_COPIES_MAX - sum(self._is_led(move.group) and move.to_node in self._survey.up for move in moves)
 
+    def _shrink_to_count(self, groups: Sequence[ObservedGroup]) -> None:
+        """Drop the voters beyond the number that an operator has set, beginning with those that do not keep up."""
+        for observed in groups:
+            voters, lagging = observed.voter_nodes(), self._lagging_in(observed)
+            healthy = [node for node in voters if node in self._survey.up and node not in lagging]
+            if 0 < self._placement.replicas < len(voters) and len(healthy) >= self._placement.replicas:
+                self._shrink(observed, self._balance.shrunk(voters, keep=healthy))
+
+    def _grow_to_count(self, groups: Sequence[ObservedGroup]) -> None:
+        """Add a voter to each group that can reach the number that an operator has set.
+
+        Four voters in three zones do not survive the loss of each zone. The groups that have four therefore come first.
+        """
+        for observed in sorted(groups, key=lambda observed: -len(observed.configuration.voters)):
+            group, missing = observed.group, self._placement.replicas - len(observed.configuration.voters)
+            if missing <= 0 or group in self._changed:
+                continue
+            free = self._targets(observed, steady=True)
+            targets = [node for node in free if self._balance.fits(group, node)]
+            if len(targets) >= missing and (best := self._balance.best_move(group, (0,), targets)):
+                self._move(Kind.ENLARGE, observed, *best[1:])
+            elif len(free) >= missing:
+                self._too_small[group] = self._no_room(group, [node for node in free if node not in targets])
+            else:
+                self._too_small[group] = "too few other nodes are active, and have been healthy for a while"
+
     def _improve(self, observed: ObservedGroup) -> None:
         """Make a group whose voters all keep up survive more failures."""
         group, voters, balance = observed.group, observed.voter_nodes(), self._balance
@@ -228,13 +279,21 @@ class Planner:
         sources = [node for node in voters if not self._is_protected(node)]
         # A spare that keeps crashing must not count while it runs, or the size would change with each crash.
         lasting = [node for node in balance.targets if node in voters or self._is_steady(node)]
-        size = balance.among(lasting).restored_size(group, self._survey.initial_sizes.get(group, 0))
+        size = self._restored_size(observed, lasting)
         if spreading := balance.spreading_move(group, sources, targets):
             self._move(Kind.SPREAD, observed, *spreading)
-        elif len(voters) < size <= len(voters) + len(targets) and (best := balance.best_move(group, (0,), targets)):
+        elif len(voters) < size <= min(REPLICAS_MIN, len(voters) + len(targets)) and (
+            best := balance.best_move(group, (0,), targets)
+        ):
             self._move(Kind.ENLARGE, observed, *best[1:])
         elif len(voters) > size and balance.crowding(kept := self._kept(voters)) < balance.crowding(voters):
             self._shrink(observed, kept)
+
+    def _restored_size(self, observed: ObservedGroup, usable: Sequence[NodeId]) -> int:
+        """On a single machine, more voters protect against little, so a group there grows only on request."""
+        size = self._balance.among(usable).size(observed.group)
+        may_grow = self._balance.has_domains and size >= REPLICAS_MIN
+        return size if may_grow else min(size, len(observed.configuration.voters))
 
     def _may_receive(self, observed: ObservedGroup, node: NodeId) -> bool:
         is_usable = node in self._balance.targets and not self._is_protected(node)
@@ -338,7 +397,14 @@ class Planner:
 
     def _why_no_target(self, observed: ObservedGroup) -> str:
         if free := self._targets(observed, steady=False):
-            return planning.no_room(
-                self._survey, self._balance.used, self._balance.on_disk, observed.group, free
-            ).message
+            return self._no_room(observed.group, free)
         return "no other node can take its replicas; restart it, or add a node"
+
+    def _no_room(self, group: GroupId, nodes: Sequence[NodeId]) -> str:
+        return planning.no_room(self._survey, self._balance.used, self._balance.on_disk, group, nodes).message
+
+    def _why_too_small(self) -> str:
+        if not (groups := sorted(self._too_small)):
+            return ""
+        subject = f"group{'s' * (len(groups) > 1)} {planning.listed(groups)}"
+        return f"{subject} cannot grow to {self._placement.replicas} replicas yet: {self._too_small[groups[0]]}"

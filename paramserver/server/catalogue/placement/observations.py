@@ -127,8 +127,6 @@ class Survey:
     """The cluster's random id as each node knows it."""
     last_known: Mapping[GroupId, tuple[NodeId, ...]] = field(default_factory=dict)
     """The nodes of each group's members according to the surveying node, even for the groups in `silent`."""
-    initial_sizes: Mapping[GroupId, int] = field(default_factory=dict)
-    """The number of voters with which each group was founded."""
     table_bytes: Mapping[tuple[ModelId, GroupId], int] = field(default_factory=dict)
     """The memory that each model's present rows take in one replica of each group."""
 

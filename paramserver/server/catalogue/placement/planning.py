@@ -318,6 +318,10 @@ def hosts_of(placement: Placement, survey: Survey) -> dict[NodeId, NodeCapacity]
     }
 
 
+def balance_of(placement: Placement, survey: Survey, hosts: Mapping[NodeId, NodeCapacity], layout: Layout) -> Balance:
+    return Balance(hosts, layout, survey.reserved, survey.stored, placement.replica_count)
+
+
 def continuing_moves(placement: Placement) -> list[Move]:
     """Return the moves that are meant to finish. The mover cancels a move whose target has begun to drain."""
     moves = placement.moves.values()

@@ -19,10 +19,10 @@ from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import GroupId, NodeId
-from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, DATA_REPLICAS
+from paramserver.server.catalogue.bootstrap import CATALOGUE_GROUP, REPLICAS_MIN
 from paramserver.server.catalogue.models.footprint import gigabytes
 from paramserver.server.catalogue.placement import planning
-from paramserver.server.catalogue.placement.balance import Balance, Layout, NodeCapacity, Voters, rounds
+from paramserver.server.catalogue.placement.balance import Layout, NodeCapacity, Voters, rounds
 from paramserver.server.catalogue.placement.observations import Survey
 from paramserver.server.catalogue.placement.planning import (
     Actions,
@@ -53,7 +53,7 @@ def decide(placement: Placement, survey: Survey, request: Rebalance, *, dry_run:
     hosts = planning.hosts_of(placement, survey)
     _check_nodes(placement, survey, hosts)
     ahead, layouts = forecast(placement, survey, drain_only=False)
-    warnings = _check_result(survey, hosts, layouts[-1], request)
+    warnings = _check_result(placement, survey, layouts[-1], request)
     changed = sorted({group for changes in ahead for group in changes})
     arithmetic = tuple(planning.change_possible(survey.groups[group], survey.up) for group in changed)
     steps_by_round = [
@@ -94,7 +94,7 @@ def forecast(placement: Placement, survey: Survey, *, drain_only: bool) -> tuple
     """Return the changes of each round, and the layouts from before the first round to after the last."""
     hosts, layouts = planning.hosts_of(placement, survey), [planning.layout_of(placement, survey)]
     sizes, stored = tuple(survey.reserved.items()), tuple(survey.stored.items())
-    ahead = _rounds(tuple(hosts.items()), tuple(layouts[0].items()), sizes, stored, drain_only)
+    ahead = _rounds(tuple(hosts.items()), tuple(layouts[0].items()), sizes, stored, placement.replica_count, drain_only)
     for changes in ahead:
         layouts.append({**layouts[-1], **changes})
     return ahead, layouts
@@ -106,10 +106,11 @@ def _rounds(
     layout: tuple[tuple[GroupId, Voters], ...],
     sizes: tuple[tuple[GroupId, int], ...],
     stored: tuple[tuple[GroupId, int], ...],
+    replicas: int,
     drain_only: bool,
 ) -> list[Layout]:
     """Plan all rounds. The result is cached, because the caller polls and planning can take half a second."""
-    return rounds(dict(hosts), dict(layout), dict(sizes), dict(stored), drain_only=drain_only)
+    return rounds(dict(hosts), dict(layout), dict(sizes), dict(stored), replicas=replicas, drain_only=drain_only)
 
 
 def _check_nodes(placement: Placement, survey: Survey, hosts: Mapping[NodeId, NodeCapacity]) -> None:
@@ -125,9 +126,10 @@ def _check_nodes(placement: Placement, survey: Survey, hosts: Mapping[NodeId, No
         )
 
 
-def _check_result(survey: Survey, hosts: Mapping[NodeId, NodeCapacity], final: Layout, request: Rebalance) -> list[str]:
+def _check_result(placement: Placement, survey: Survey, final: Layout, request: Rebalance) -> list[str]:
     """Check the final layout, and return warnings. Raises `Refusal` if nodes, room or zones are insufficient."""
-    balance = Balance(hosts, final, survey.reserved, survey.stored)
+    hosts = planning.hosts_of(placement, survey)
+    balance = planning.balance_of(placement, survey, hosts, final)
     targets = balance.targets
     for group, voters in sorted(final.items()):
         stuck = [node for node in voters if hosts[node].leaving]
@@ -155,12 +157,16 @@ def _check_result(survey: Survey, hosts: Mapping[NodeId, NodeCapacity], final: L
             )
     if crowded and not request.allow_shared_zones:
         zones = sorted({hosts[node].zone or f"none (node {node})" for node in targets})
-        cause = (
-            f"too little memory or disk space in the other zones to separate the voters of group {crowded[0]}"
-            if balance.can_spread(DATA_REPLICAS)
-            else f"too few zones: a group needs {DATA_REPLICAS} to survive the loss of one, but the nodes have "
-            f"{len(zones)} ({', '.join(zones)})"
-        )
+        voters_count = len(final[crowded[0]])
+        if balance.can_spread(voters_count):
+            cause = f"too little memory or disk space in the other zones to separate the voters of group {crowded[0]}"
+        elif balance.can_spread(REPLICAS_MIN):
+            cause = f"too few nodes outside the largest zone to separate the {voters_count} voters of each group"
+        else:
+            cause = (
+                f"too few zones: a group needs {REPLICAS_MIN} to survive the loss of one, but the nodes have "
+                f"{len(zones)} ({', '.join(zones)})"
+            )
         raise Refusal(Reason.CONFLICT, cause, hint="add a node in another zone, or pass --allow-shared-zones")
     return [f"warning: the loss of one zone would stop group{'s' * (len(crowded) > 1)} {listed(crowded)}"] * bool(
         crowded

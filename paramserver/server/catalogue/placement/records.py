@@ -11,8 +11,8 @@ Invariants:
 - A replica id is assigned only once, and is higher than every id in the group's log.
 - A data directory that was removed or replaced never rejoins the cluster.
 - Each group has at most one move at a time, and a move's stage only advances.
-- `Placement.directory` is the version of the cluster directory. It increases with every change of nodes, members or
-  tokens.
+- `Placement.directory` is the version of the cluster directory. It increases with every change of nodes, members,
+  tokens or the number of replicas.
 
 All values are immutable, and the functions are deterministic.
 """
@@ -27,6 +27,7 @@ from typing import Annotated, TypeAlias
 from paramserver.common.errors import Reason
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.interface import Configuration, GroupId, NodeId, ReplicaId
+from paramserver.server.catalogue.bootstrap import REPLICA_COUNTS, REPLICAS_MIN
 from paramserver.server.catalogue.placement.facts import Absences, ClusterFacts
 from paramserver.server.catalogue.sessions import CommandResult, refusal
 from paramserver.server.catalogue.state import AccessToken, NodeRecord, NodeState
@@ -121,12 +122,14 @@ class Reshape:
     """An operator's change, as one atomic command.
 
     `nodes` holds new node records, `moves` the moves to start, and `cancel` the groups whose moves are cancelled.
+    `replicas` is the new number of replicas per group, or 0 to keep it.
     """
 
     why: str
     nodes: tuple[NodeRecord, ...] = ()
     moves: tuple[WantedMove, ...] = ()
     cancel: tuple[GroupId, ...] = ()
+    replicas: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,6 +153,14 @@ class MoveEnded:
 
 
 @dataclass(frozen=True, slots=True)
+class GroupShrunk:
+    """Record the members of a group that has dropped voters, which needs no move."""
+
+    group: GroupId
+    members: GroupMembers
+
+
+@dataclass(frozen=True, slots=True)
 class LeftoverDeleted:
     group: GroupId
     replica: ReplicaId
@@ -163,7 +174,9 @@ class NodeRemoved:
     node_uuid: bytes
 
 
-PlacementCommand: TypeAlias = MoveAdvanced | MoveEnded | LeftoverDeleted | NodeRemoved | ClusterFacts | Absences
+PlacementCommand: TypeAlias = (
+    MoveAdvanced | MoveEnded | GroupShrunk | LeftoverDeleted | NodeRemoved | ClusterFacts | Absences
+)
 """Idempotent commands that the leader proposes on its own behalf. `Reshape` comes from a client instead."""
 
 
@@ -183,6 +196,13 @@ class Placement:
     """The access tokens. They are stored here because they are sent to every node with the directory."""
     facts: ClusterFacts = field(default_factory=ClusterFacts)
     absences: Absences = field(default_factory=Absences)
+    replicas: int = 0
+    """The number of replicas per group that an operator has set, or 0 if none ever has."""
+
+    @property
+    def replica_count(self) -> int:
+        """The number of voters that each group should have."""
+        return self.replicas or REPLICAS_MIN
 
     def move_of(self, group: GroupId) -> Move | None:
         return next((move for move in self.moves.values() if move.group == group), None)
@@ -230,6 +250,8 @@ def reshape(placement: Placement, command: Reshape, groups: Iterable[GroupId]) -
         number += 1
     leftovers = tuple(one for one in placement.leftovers if _folder_stands(nodes, one.node, one.node_uuid))
     changed = _changed(placement, nodes=nodes) if nodes != placement.nodes else placement
+    if command.replicas not in (0, placement.replicas):
+        changed = replace(_changed(changed), replicas=command.replicas)
     shaped = replace(changed, moves=moves, next_replica=ids, next_move=number, leftovers=leftovers)
     return shaped, CommandResult(ok=True, value=first)
 
@@ -248,6 +270,9 @@ def advance(placement: Placement, command: PlacementCommand) -> tuple[Placement,
                 return replace(placement, moves=moves), CommandResult(ok=True)
         case MoveEnded():
             return _ended(placement, command), CommandResult(ok=True)
+        case GroupShrunk(group, members):
+            if (groups := _with_members(placement, group, members)) != placement.groups:
+                return _changed(placement, groups=groups), CommandResult(ok=True)
         case LeftoverDeleted(group, replica):
             left = tuple(one for one in placement.leftovers if (one.group, one.replica) != (group, replica))
             return replace(placement, leftovers=left), CommandResult(ok=True)
@@ -277,16 +302,20 @@ def _ended(placement: Placement, command: MoveEnded) -> Placement:
     leftovers = placement.leftovers
     if out.replica and _folder_stands(placement.nodes, out.node, out.node_uuid):
         leftovers = (*leftovers, out)[-LEFTOVERS_MAX:]
-    groups = placement.groups
-    known = groups.get(command.group)
-    if known is None or command.members.index > known.index:
-        groups = {**groups, command.group: command.members}
+    groups = _with_members(placement, command.group, command.members)
     return replace(_changed(placement, groups=groups), moves=moves, leftovers=leftovers)
+
+
+def _with_members(placement: Placement, group: GroupId, members: GroupMembers) -> Mapping[GroupId, GroupMembers]:
+    known = placement.groups.get(group)
+    return {**placement.groups, group: members} if known is None or members.index > known.index else placement.groups
 
 
 def _problem(placement: Placement, command: Reshape, groups: frozenset[GroupId]) -> CommandResult | None:
     if len(command.why) > WHY_CHARACTERS_MAX:
         return refusal(Reason.INVALID, f"why has {len(command.why)} characters, at most {WHY_CHARACTERS_MAX}")
+    if command.replicas not in (0, *REPLICA_COUNTS):
+        return refusal(Reason.INVALID, f"replicas is {command.replicas}; expected one of {REPLICA_COUNTS}")
     nodes = dict(placement.nodes)
     for node in command.nodes:
         if problem := _node_problem(placement, nodes, node):

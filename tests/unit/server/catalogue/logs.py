@@ -22,6 +22,6 @@ def snapshot_of(machine):
 def in_current_format(path):
     """Return a stored snapshot with the format number that is written today. The later formats only added records."""
     records = list(snapshots._records([path.read_bytes()]))
-    records[0].header.format = snapshots.FORMAT
+    records[0].header.format = snapshots.PREVIOUS_FORMAT
     encoded = [record.SerializeToString(deterministic=True) for record in records]
     return b"".join(len(one).to_bytes(4, "little") + one for one in encoded)

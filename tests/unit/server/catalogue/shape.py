@@ -57,7 +57,6 @@ class FakeCluster:
             group: FakeGroup(configuration, leader=configuration.voters[0])
             for group, configuration in layout(members, groups).items()
         }
-        self._initial_sizes = {group: len(state.configuration.voters) for group, state in self.groups.items()}
         self.replicas: dict[bytes, set[tuple[int, int]]] = {uuid(node): set() for node in members}
         for group, state in self.groups.items():
             for voter in state.configuration.voters:
@@ -123,7 +122,6 @@ class FakeCluster:
             full=up & self.full,
             unfit=up & (self.full | self.unfit),
             successors={node.node: self._unregistered(node.node) for node in known if self._is_succeeded(node)},
-            initial_sizes=self._initial_sizes,
         )
 
     async def observe_group(self, group: int) -> ObservedGroup:

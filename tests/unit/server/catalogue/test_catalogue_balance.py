@@ -79,26 +79,29 @@ def test_scaling_3_to_12_to_3_nodes_is_balanced_with_few_copies(zones):
     sizes = {group: GB + (2 << 20) * (group < 5) for group in range(1, 13)}
     grown, copies = run(hosts, initial_layout(3, 12), sizes)
     assert counts(hosts, grown) == ([3] * 12, [1] * 12)
-    assert len(grown[0]) == (3 if zones == "abc" else 5)
-    assert 0 <= copies - (27 + len(grown[0]) - 3) <= (2 if zones == "abcd" else 0)
+    assert len(grown[0]) == 3
+    assert 0 <= copies - 27 <= (2 if zones == "abcd" else 0)
     hosts = {node: NodeCapacity(zone=host.zone, leaving=node > 3) for node, host in hosts.items()}
     shrunk, copies = run(hosts, grown, sizes)
     assert counts(hosts, shrunk) == ([12] * 3, [4] * 3)
     assert (sorted(shrunk[0]), copies) == ([1, 2, 3], 27)
 
 
-def test_equal_sized_groups_are_spread_evenly():
+@pytest.mark.parametrize("size", [3, 5])
+def test_equal_sized_groups_are_spread_evenly(size):
     """In 300 random clusters, replica counts differ by at most one, and no node leads more groups than the average
     rounded up.
     """
     for seed in range(300):
         hosts, layout = random_cluster(random.Random(seed), "")
-        final, _ = run(hosts, layout, {})
+        if sum(not host.leaving for host in hosts.values()) < size:
+            continue
+        final, _ = run(hosts, layout, {}, replicas=size)
         replicas, leaders = counts(hosts, final)
         assert max(replicas) - min(replicas) <= 1, seed
         assert max(leaders) == -(-sum(leaders) // len(leaders)), seed
-        assert sum(replicas) == 3 * (len(layout) - 1), seed
-        assert len(final[0]) == (5 if len(replicas) >= 5 else 3), seed
+        assert sum(replicas) == size * (len(layout) - 1), seed
+        assert len(final[0]) == size, seed
 
 
 def test_unequal_groups_are_balanced_by_size():

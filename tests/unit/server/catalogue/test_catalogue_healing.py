@@ -96,12 +96,11 @@ def test_healing_waits(case):
 
 
 def test_a_spare_that_keeps_crashing_does_not_change_the_size_of_the_metadata_group():
-    """Node 6 is the only server of the third zone. Five voters suit two zones, and three voters suit three."""
+    """Node 6 is the only server of the third zone. The number of zones does not decide the number of voters."""
     down = Situation(600, dead=(6,), spares=(4, 5, 6), survey={"zones": dict(enumerate("abbbbc", start=1))})
     up = replace(down, dead=(), just_returned=(6,))
     for situation in (down, up):
-        repairs = asyncio.run(decided(situation)).repairs
-        assert [repair.description for repair in repairs] == ["adding a voter to group 0"]
+        assert not asyncio.run(decided(situation)).repairs
 
 
 def healing_run(cluster, admin, scenario):

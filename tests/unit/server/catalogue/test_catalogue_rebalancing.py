@@ -112,17 +112,17 @@ def test_one_server_grows_to_three_replicas():
 def test_a_dry_run_lists_the_moves_that_are_then_made():
     cluster = cluster_of(3, 6, added=(4, 5, 6))
     actions = asyncio.run(administration(cluster).decide(Rebalance(), dry_run=True))
-    assert sum("replica" in step for step in actions.steps) == actions.progress.moves_left == 11
+    assert sum("replica" in step for step in actions.steps) == actions.progress.moves_left == 9
     assert "node 6: holds 3 data groups, leads 1, needs 0.00 GB" in actions.progress.outcome
     assert finish(cluster, Rebalance())
-    assert cluster.placement.next_move == 12
+    assert cluster.placement.next_move == 10
 
 
 def test_two_rebalances_at_once_make_each_move_once():
     cluster = cluster_of(3, 6, added=(4, 5, 6))
     assert not finish(cluster, Rebalance(), requests=1)
     assert finish(cluster, Rebalance(), Rebalance())
-    assert (cluster.placement.next_move, set(leaders(cluster).values())) == (12, {1})
+    assert (cluster.placement.next_move, set(leaders(cluster).values())) == (10, {1})
     cluster.check()
 
 

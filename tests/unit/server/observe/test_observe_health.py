@@ -267,3 +267,20 @@ def test_idle_workers_do_not_make_the_readers_bottleneck_that_of_training():
     assert judge([leader, second, third]).bottleneck == "reads are limited by the CPU of node 1 (1.5 cores)"
     pushed_to = with_replicas(leader, load=LoadReport(pushes_per_s=1.0))
     assert judge([pushed_to, second, third]).bottleneck.startswith("training is limited by")
+
+
+@pytest.mark.parametrize(
+    ("voters", "behind", "survived", "problem"),
+    [
+        (5, (), 2, ""),
+        (5, (3,), 1, "cannot count on every voter"),
+        (5, (3, 4), 0, "may stop if one more server fails"),
+        (4, (), 1, "cannot survive 2 failures: only 4 of 5 replicas"),
+        (3, (), 1, "cannot survive 2 failures: only 3 of 5 replicas"),
+    ],
+)
+def test_health_counts_the_failures_that_five_replicas_still_survive(voters, behind, survived, problem):
+    leader, *others = (replace(node, replicas=5) for node in healthy_nodes(5, voters))
+    health = judge([seeing(leader, *(PeerReport(node, lag_seconds=16) for node in behind)), *others])
+    assert (health.replicas, health.failures_survived) == (5, survived)
+    assert problem in health.problems[0] if problem else not health.problems

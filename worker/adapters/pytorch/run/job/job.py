@@ -31,7 +31,7 @@ from paramserver.worker.adapters.pytorch.run.store.slots import leave_note
 from paramserver.worker.adapters.pytorch.run.store.upload import Draft, Label
 from paramserver.worker.adapters.run_identity import RESUME
 from paramserver.worker.adapters.versions import require
-from paramserver.worker.api.client.client import Client
+from paramserver.worker.api.client.client import Client, replicas_per_group
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs.manifest import Manifest, Position
 from paramserver.worker.tracking import missing
@@ -97,7 +97,9 @@ class Job:
         self.resized = self.stored is not None and len(self.stored.manifest.objects) != self.group.size
         self._servers = len(self._calls.client.nodes) if self._calls.client else 0
         machines = self.group.size / int(os.environ.get("LOCAL_WORLD_SIZE", self.group.size))
-        self._pacer = Pacer(machines=machines) if self.destination.location else Pacer(self._servers)
+        if self._calls.client and not self.destination.location:
+            machines = self._servers / replicas_per_group(self._calls.client)
+        self._pacer = Pacer(machines)
         self._pacer.stores_early = not opened.copied
         step = opened.durable.step if opened.durable else 0
         self._uploads = Uploads(self.destination, uploading, self._pacer, self._local, step, options.keep)

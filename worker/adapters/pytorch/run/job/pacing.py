@@ -20,7 +20,6 @@ EARLY_VERSIONS = 3
 
 Its allocation may be shorter than the interval, and may end without a warning. It then keeps about half of its work.
 """
-REPLICAS = 3
 _DAY_S = 86_400
 _SAMPLES, _NEGLIGIBLE = 5, 0.002
 
@@ -31,9 +30,9 @@ class Pacer:
     The upload's duration would be a poor measure, because most uploads barely slow a GPU down.
     """
 
-    def __init__(self, servers: int = 0, machines: float = 1) -> None:
-        """`servers` is the number of servers if they store the versions. `machines` write them to files otherwise."""
-        self._bytes_per_s = BYTES_PER_DAY / _DAY_S * max(1.0, servers / REPLICAS if servers else machines)
+    def __init__(self, machines: float = 1) -> None:
+        """`machines` share the writing of each version. A set of servers that replicate each other counts as one."""
+        self._bytes_per_s = BYTES_PER_DAY / _DAY_S * max(1.0, machines)
         self.pauses: deque[float] = deque(maxlen=_SAMPLES)
         """How long the last copies interrupted training, plus the delay from checking and sending them."""
         self._paused_at = 0.0

@@ -1,0 +1,13 @@
+"""No group shrinks when an operator lowers the number of replicas."""
+
+import pytest
+
+from paramserver.server.catalogue.placement.healing import Planner
+
+NAME = "groups_keep_five_voters"
+HAZARD = "22: the groups ignore a lower number of replicas"
+CAUGHT_BY = ["tests/simulation/test_simulation_healing.py::test_script[five replicas]"]
+
+
+def install(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Planner, "_shrink_to_count", lambda self, groups: None)
