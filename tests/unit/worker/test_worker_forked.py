@@ -88,6 +88,7 @@ def test_every_call_in_a_forked_child_raises_forked() -> None:
             "Model.wait": model.wait,
             "Model.resume": model.resume,
             "Model.totals": model.totals,
+            "Model.track": lambda: model.track(state={}),
             "Model.why": model.why,
             "Model.absent_ranks": model.absent_ranks,
             "Model.join": model.join,

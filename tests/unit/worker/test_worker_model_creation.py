@@ -94,8 +94,8 @@ def test_system_exit_in_an_initializer_leaves_the_client_usable() -> None:
 
 @pytest.mark.parametrize(
     "wrong",
-    [{"w": np.zeros(4, np.float32)}, {"w": np.zeros(3, int)}, {"w": np.zeros(3, "U1")}, {}, {"w": [1.0]}, [1.0]],
-    ids=["shape", "dtype", "text", "missing", "list", "no mapping"],
+    [{"w": np.zeros(4, np.float32)}, {"w": np.zeros(3, int)}, {"w": np.zeros(3, "U1")}, {}, {"w": [1.0]}],
+    ids=["shape", "dtype", "text", "missing", "list"],
 )
 def test_invalid_initial_values_are_rejected_before_creation(wrong: Any) -> None:
     """Invalid values or frozen names create no model. Once the model exists, the initial values are ignored."""

@@ -20,6 +20,7 @@ class CheckedAfterItsDeadline(Budget):
     def __init__(self):
         self.timeout_s, self._what, self._clock, self.recovery = 0.01, "the call", time.monotonic, None
         self._began_s = self._progress_s = time.monotonic()
+        self.peers = None
 
     def continues(self, done, why):
         return False
