@@ -125,6 +125,12 @@ class AdminService:
             await add_missing_digests(status, self._leaders())
         return status
 
+    def _replicas(self) -> int:
+        """Return the recorded number of replicas from the newer of this node's two sources, or 0."""
+        if self._catalogue is not None and self._catalogue.placement.directory > self._groups.directory:
+            return self._catalogue.placement.replicas
+        return self._groups.replicas
+
     def status_now(self, request: pb.StatusRequest) -> pb.NodeStatus:
         alarms = list(self._sources.alarms())
         left = BLOCKS_MAX if request.blocks else 0
