@@ -476,6 +476,7 @@ class Node:
                 holders=self._groups.certain_holders,
                 healing=parts.catalogue_leader.healing_state,
                 closed=lambda: parts.catalogue.closed,
+                jobs=lambda ranks: parts.jobs.jobs(ranks=ranks),
             )
             return Watchers(
                 config.metrics_listen,

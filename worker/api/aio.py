@@ -28,6 +28,7 @@ from paramserver.net.tls import Tls
 from paramserver.numerics.optimizers import OptimizerSpec
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import Codec, GradientCodec
+from paramserver.wire.job_reports import StepTimes
 from paramserver.worker.api.aio_tables import Table, Tables
 from paramserver.worker.api.arguments import given_fields
 from paramserver.worker.api.client import client as blocking
@@ -527,6 +528,7 @@ class Model:
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
         position: Position = None,
+        scalars: Mapping[str, Any] | None = None,
     ) -> Tensors:
         """Push this rank's gradient and return the updated weights. Each array must have its tensor's shape.
 
@@ -544,6 +546,7 @@ class Model:
                 rows=rows,
                 table_rates=table_rates,
                 position=position,
+                scalars=scalars,
             )
         )
 
@@ -559,6 +562,7 @@ class Model:
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
         position: Position = None,
+        scalars: Mapping[str, Any] | None = None,
     ) -> Pushed:
         """Push a gradient without requesting the weights.
 
@@ -575,6 +579,7 @@ class Model:
                 rows=rows,
                 table_rates=table_rates,
                 position=position,
+                scalars=scalars,
             )
         )
 
@@ -586,11 +591,14 @@ class Model:
         hyperparameters: Hyperparameters | None = None,
         table_rates: Mapping[str, float] | None = None,
         position: Position = None,
+        scalars: Mapping[str, Any] | None = None,
     ) -> Handover:
         """Begin a step that takes its gradients tensor by tensor.
 
         It takes the same arguments and raises the same errors as [`paramserver.Model.begin`][].
         """
+        if scalars is not None:
+            self._steps.carry(scalars)
         return Handover(await settled(self._steps.begin(step, out, hyperparameters, table_rates, position=position)))
 
     async def totals(self, *, timeout: float | None = None) -> Totals:
@@ -611,6 +619,11 @@ class Model:
     def grad_norm(self) -> float | None:
         """The norm of the last step's mean gradient. See `paramserver.Model.grad_norm`."""
         return self._model.grad_norm
+
+    @property
+    def step_times(self) -> StepTimes | None:
+        """Where this rank's recent steps spent their time. See `paramserver.Model.step_times`."""
+        return self._model.step_times
 
     @property
     def skipped(self) -> bool:

@@ -73,6 +73,7 @@ class Link:
             )
         self._model = model
         self._steps = steps = steps_of(model)
+        steps.meter.device = "cpu" if self.device.name == "numpy" else f"cuda:{self.device.number}"
         self._scale = loss_scale
         staging = components(model).handle.staging
         layout, backend = steps.layout, staging.backend(self.device)
@@ -148,7 +149,12 @@ class Link:
         self.put(name, gradient)
 
     def push_pull(
-        self, gradients: Mapping[str, Any] | None = None, *, step: int | None = None, timeout: float | None = None
+        self,
+        gradients: Mapping[str, Any] | None = None,
+        *,
+        step: int | None = None,
+        timeout: float | None = None,
+        scalars: Mapping[str, Any] | None = None,
     ) -> Future[Tensors]:
         """Wait until the submitted gradients are in host memory, and push them.
 
@@ -156,6 +162,7 @@ class Link:
             gradients: An array of each tensor's shape, by name, if you did not call `put`.
             step: If given, it must equal `Model.step`.
             timeout: Seconds, as in `Model.push_pull`.
+            scalars: Numbers to monitor, as in `Model.push_pull`.
 
         Returns:
             A future of the new weights in host memory (`landed`). Call `load()` when the future is done.
@@ -172,6 +179,8 @@ class Link:
                 "use model.push_pull(gradients, rows=..., out=weights), which accepts CuPy arrays",
             )
         self._rest()
+        if scalars is not None:
+            self._steps.carry(scalars)
         try:
             if gradients is not None:
                 self._begin()

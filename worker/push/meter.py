@@ -34,6 +34,8 @@ class StepMeter:
         self.now_s: Callable[[], float] = time.monotonic
         self.device = ""
         self.scalars = Scalars()
+        self.source: StepMeter | None = None
+        """The meter of another model through which the ranks exchange their gradients. Its times then count."""
         self._is_due = False
         """Whether the next step ends the period."""
         self._shards: list[ShardTimes] = []
@@ -147,13 +149,14 @@ class StepMeter:
 
     @property
     def times(self) -> StepTimes | None:
-        window = self._window
+        window = (self.source or self)._window
         return combined([one.totals for one in window], sum(one.steps for one in window)) if window else None
 
     @contextlib.contextmanager
     def reporting(self, step: int, restarts: int) -> Iterator[WorkerReport]:
         """Describe the rank. If the block raises, the next report repeats the scalars."""
-        pushed_s, blocked_s = self._pushed_s, self._submitted_s or self._gathering_s
+        pushed_s = self._pushed_s
+        blocked_s = (self.source or self)._submitted_s or self._submitted_s or self._gathering_s
         now_s = self.now_s()
         yield WorkerReport(
             host=_text(socket.gethostname()),

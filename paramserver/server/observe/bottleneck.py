@@ -156,7 +156,8 @@ def _stuck(job: JobReport, nodes: Sequence[NodeReport]) -> Bottleneck:
     step = min((one.step for one in awaited), default=job.step)
     waited = f"step {step} has waited {_duration(job.stuck_s)} for"
     ranks = sorted({rank for one in awaited for rank in one.ranks})
-    if job.mode == "ssp" and not ranks:  # The leaders report no ranks for the staleness limit.
+    # The leaders do not report the ranks that the staleness limit or one of the job's internal models waits for.
+    if not ranks and job.mode in ("fixed", "ssp"):
         ranks = [row.rank for row in job.ranks if row.state in _WHY_AWAITED][:1]
     if not ranks:
         stalled = next((node for node in nodes if node.disk_problem), None)

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from paramserver.common.errors import Refusal
+from paramserver.model.companions import FRAGMENT, internal
 from paramserver.model.spec import STEP_MAX, Mode
 from paramserver.server.catalogue.leader import CatalogueLeader
 from paramserver.server.catalogue.machine import CatalogueMachine
@@ -109,8 +110,9 @@ class JobBoard:
         self._check_term()
         models, now_s = self._machine.models, self._now_s()
         self._jobs = {model: job for model, job in self._jobs.items() if model in models}
-        for model in filter(_is_job, models.values()):
-            self._job(model).ranks.follow(model.leases, now_s)
+        for model in models.values():
+            if model.model in self._jobs or _is_job(model):
+                self._job(model).ranks.follow(model.leases, now_s)
 
     def _check_term(self) -> None:
         if (term := self._leader.require_leadership().term) != self._term:
@@ -167,7 +169,10 @@ class JobBoard:
 
 
 def _is_job(model: ModelRecord) -> bool:
-    return model.spec.mode is not Mode.PUBLISHED and not model.loading
+    """The internal models of a job are omitted, except for the fragments of a run that has no other model."""
+    spec = model.spec
+    owned = None if spec.internal is False else internal(spec.name, spec.mode)
+    return spec.mode is not Mode.PUBLISHED and not model.loading and (owned is None or owned[1] is FRAGMENT)
 
 
 def _scalar(series: Series, with_curve: bool) -> Scalar:

@@ -20,6 +20,7 @@ from paramserver.server.catalogue.bootstrap import REPLICAS_MIN
 from paramserver.server.catalogue.placement.relevance import nodes_that_matter
 from paramserver.server.catalogue.state import ModelRecord
 from paramserver.server.observe.disk_space import DiskSpace
+from paramserver.server.observe.job_status import JobReport
 from paramserver.server.observe.lag import STEPS_MS
 from paramserver.server.observe.load import Load
 from paramserver.server.observe.reads import AGES_MS, DURATIONS_S, UNCONFIRMED, ReadCounts, ReadLabels
@@ -29,6 +30,7 @@ from paramserver.server.observe.streams import PARTITION_SERIES_MAX, progress_by
 from paramserver.server.shard.machine.state import Shard
 from paramserver.text import escape
 from paramserver.v1 import paramserver_pb2 as pb
+from paramserver.wire.job_reports import PARTS
 from paramserver.wire.offsets import Progress
 
 if TYPE_CHECKING:
@@ -39,6 +41,8 @@ MODELS_MAX = 100
 """The most models that get their own series. The newest models on this node are chosen."""
 RANK_SERIES_MAX = 512
 """The most ranks, over all models, that get their own series. Each adds a few microseconds to a scrape."""
+JOB_RANKS_MAX = 8
+"""The number of a job's worst ranks that get their own series."""
 GAUGES = {
     "memory_bytes_bound": ("memory_limit_bytes", "Current upper limit of this node's memory use."),
     "connections": ("client_connections", "Open client connections."),
@@ -70,6 +74,7 @@ class Metrics:
         holders: Returns the nodes that have a replica, so that alerts can detect a missing node.
         healing: Returns the state of healing, or an empty string if this node does not lead the metadata group.
         closed: Returns whether this node's replica of the metadata group records that the cluster is closed.
+        jobs: Returns the jobs with the given number of their worst ranks, if this node leads the metadata group.
 
     Raises:
         ImportError: The package prometheus_client is not installed.
@@ -91,6 +96,7 @@ class Metrics:
         holders: Callable[[], Collection[int]] = tuple,
         healing: Callable[[], str] = str,
         closed: Callable[[], bool] = bool,
+        jobs: Callable[[int], Sequence[JobReport]] = lambda _: (),
     ) -> None:
         from prometheus_client import ProcessCollector, generate_latest
 
@@ -107,6 +113,7 @@ class Metrics:
         self._holders = holders
         self._healing = healing
         self._closed = closed
+        self._jobs = jobs
         self._process = ProcessCollector(registry=None)
         self._encode = generate_latest
 
@@ -140,6 +147,7 @@ class Metrics:
         yield from _reads(self._load.reads.totals)
         yield from _tables(status.groups)
         yield _free_ranks(self._catalogue())
+        yield from _jobs(self._jobs(JOB_RANKS_MAX))
         yield from _rounds(self._catalogue())
         yield from _runs(self._catalogue())
         yield from self._disk_space(status)
@@ -356,6 +364,22 @@ def _free_ranks(models: Iterable[ModelRecord]) -> Metric:
     trained = sorted((one for one in models if one.spec.mode is not Mode.PUBLISHED), key=lambda one: one.model)
     free = {one.spec.name: sum(not lease.held for lease in one.leases) for one in trained[-MODELS_MAX:]}
     return _gauge("model_free_ranks", "Ranks of the model that no worker holds.", free, ["model"])
+
+
+def _jobs(jobs: Sequence[JobReport]) -> Iterator[Metric]:
+    parts = {(job.name, part): getattr(job.times, part) for job in jobs if job.times for part in PARTS}
+    text = "Mean duration of this part of the recent steps. The parts add up to the step."
+    yield _gauge("job_step_seconds", text, parts, ["model", "part"])
+    yield _gauge("job_workers", "Ranks that a worker holds.", {job.name: job.workers for job in jobs}, ["model"])
+    yield _gauge("job_ranks", "Ranks of the model.", {job.name: job.rank_count for job in jobs}, ["model"])
+    text = "How long a rank has waited for its step, if that is unusually long. Otherwise 0."
+    yield _gauge("job_stuck_seconds", text, {job.name: job.stuck_s for job in jobs}, ["model"])
+    waited = {(job.name, str(row.rank)): row.waited_share for job in jobs for row in job.ranks if row.times}
+    text = "Share of the recent steps' time in which the other ranks waited for this one, for the worst ranks."
+    yield _gauge("job_rank_waited_ratio", text, waited, ["model", "rank"])
+    scalars = {(job.name, one.name): one.value for job in jobs for one in job.scalars}
+    text = "Latest value of a scalar that the pushes carry, as the mean over the ranks."
+    yield _gauge("job_scalar", text, scalars, ["model", "name"])
 
 
 def _rounds(models: Iterable[ModelRecord]) -> Iterator[Metric]:

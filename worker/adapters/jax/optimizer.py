@@ -31,7 +31,7 @@ from paramserver.worker.adapters.jax.optax_chain import Recipe, check_callers
 from paramserver.worker.adapters.jax.pytrees import TreeStructure, difference, import_jax, traced
 from paramserver.worker.adapters.run_identity import RunIdentity, identify_by_weights, lacks_state
 from paramserver.worker.api.client.client import Client
-from paramserver.worker.api.model.model import Model, steps_of
+from paramserver.worker.api.model.model import Model, StepTimes, steps_of
 from paramserver.worker.environment import rank_from_environment
 from paramserver.worker.types.param_groups import Hyperparameters
 from paramserver.worker.types.spec import Asynchronous, Bsp
@@ -168,6 +168,11 @@ class Optimizer:
             raise FailedPrecondition(f"model {self._name!r} is not open yet", "call init(params) first")
         return self._model
 
+    @property
+    def step_times(self) -> StepTimes | None:
+        """Where this rank's recent steps spent their time, as in `Model.step_times`."""
+        return self.model.step_times
+
     def init(self, params: Any) -> State:
         """Open or create the model, and claim the rank. A second call with the same names and shapes changes nothing.
 
@@ -198,6 +203,7 @@ class Optimizer:
         model = self._client.model(self._name, form.shapes, initial=initial, **self._asked)
         self._run = identify_by_weights(self._client, model, values, self._asked.get("timeout"))
         self._model, self._form = model, form
+        steps_of(model).meter.device = _device_of(params)
         self._resumed, self._first = model.step > 0, State(model.step)
         (_unread.add if self._resumed and self._asked["rank"] != "any" else _unread.discard)(id(self._first))
         return self._first
@@ -236,6 +242,7 @@ class Optimizer:
         *,
         timeout: float | None = None,
         hyperparameters: Hyperparameters | None = None,
+        scalars: Mapping[str, Any] | None = None,
     ) -> tuple[Any, State]:
         """Push this rank's gradient, and wait until the step of all ranks is applied.
 
@@ -246,6 +253,7 @@ class Optimizer:
             timeout: Seconds. The default is the client's timeout. After a timeout, `wait` continues the step.
             hyperparameters: Values for this step only, such as `{"learning_rate": schedule(state.step)}`. An optax
                 transformation provides its own.
+            scalars: Numbers to monitor, such as `{"loss": loss}`, as in `Model.push_pull`.
 
         Returns:
             `(params, state)` after the step. The parameters are bit-identical to the servers' weights.
@@ -257,11 +265,17 @@ class Optimizer:
             ParameterServerError: Any error of `Model.push_pull` or its future.
         """
         self._check_position()
-        weights = self._push_pull(grads, state, timeout, "step", hyperparameters)
+        weights = self._push_pull(grads, state, timeout, "step", hyperparameters, scalars)
         return self._form.tree(weights), State(self.model.step)
 
     def update(
-        self, grads: Any, state: State, params: Any = None, *, hyperparameters: Hyperparameters | None = None
+        self,
+        grads: Any,
+        state: State,
+        params: Any = None,
+        *,
+        hyperparameters: Hyperparameters | None = None,
+        scalars: Mapping[str, Any] | None = None,
     ) -> tuple[Any, State]:
         """Run a step within the client's timeout, and return updates for `optax.apply_updates`.
 
@@ -274,6 +288,7 @@ class Optimizer:
             state: As in `step`.
             params: The weights at which the gradients were computed. They are required.
             hyperparameters: As in `step`.
+            scalars: As in `step`.
 
         Returns:
             `(updates, state)`.
@@ -299,7 +314,7 @@ class Optimizer:
         # If the state belongs to a different step, do not compare `params` with the servers' weights. The wrong step is
         # the more likely mistake, and the push reports it.
         magnitudes = self._check_params(values) if _step_of(state, "update") == self.model.step else {}
-        weights = self._push_pull(grads, state, None, "update", hyperparameters)
+        weights = self._push_pull(grads, state, None, "update", hyperparameters, scalars)
         self._magnitudes = magnitudes
         pairs = zip(form.leaves(weights), form.leaves_of(params), strict=True)
         step: Any = self.model.step
@@ -393,7 +408,13 @@ class Optimizer:
         return {name: array for name, array in arrays.items() if name not in self._frozen}
 
     def _push_pull(
-        self, grads: Any | None, state: State, timeout: float | None, call: str, hyperparameters: Hyperparameters | None
+        self,
+        grads: Any | None,
+        state: State,
+        timeout: float | None,
+        call: str,
+        hyperparameters: Hyperparameters | None,
+        scalars: Mapping[str, Any] | None,
     ) -> Any:
         gradients = None if grads is None else self._named(grads, call)
         step = _step_of(state, call)
@@ -401,10 +422,18 @@ class Optimizer:
             if hyperparameters is not None:
                 raise InvalidArgument("hyperparameters= cannot be combined with an optax transformation", _EITHER)
             hyperparameters = self._recipe.hyperparameters(self.model.step)
-        future = self.model.push_pull(gradients, step=step, timeout=timeout, hyperparameters=hyperparameters)
+        future = self.model.push_pull(
+            gradients, step=step, timeout=timeout, hyperparameters=hyperparameters, scalars=scalars
+        )
         weights = self._keep(future.result())
         self._run.stepped()
         return weights
+
+
+def _device_of(params: Any) -> str:
+    jax = import_jax()
+    arrays = (leaf for leaf in jax.tree_util.tree_leaves(params) if isinstance(leaf, jax.Array))
+    return next((min(map(str, array.devices())) for array in arrays), "")
 
 
 def named(tree: Any) -> dict[str, npt.NDArray[Any]]:

@@ -14,6 +14,7 @@ from typing import Any, Literal, NamedTuple, overload
 
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.types import Codec, GradientCodec
+from paramserver.wire.job_reports import StepTimes
 from paramserver.worker.api.model.gather import Gathered, Gathers
 from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.api.model.handover import Handover
@@ -315,6 +316,12 @@ class Model:
         return self._steps.grad_norm
 
     @property
+    def step_times(self) -> StepTimes | None:
+        """Where this rank's steps of the last 15 seconds spent their time. It is None for the first two seconds of
+        training, and in rounds."""
+        return self._steps.meter.times
+
+    @property
     def skipped(self) -> bool:
         """Whether the last step was skipped on all ranks because a gradient was not finite.
 
@@ -440,6 +447,7 @@ class Model:
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
         position: Position = None,
+        scalars: Mapping[str, Any] | None = None,
     ) -> Future[Tensors]:
         """Push this rank's gradient for the current step, and request the updated weights.
 
@@ -466,6 +474,8 @@ class Model:
             position: Where this push's batch ends in your stream, such as a dictionary of offsets. It may be at most
                 128 KiB of numbers, strings, lists and dictionaries. A restarted worker reads it from `position` or
                 `pending_position`. Storing it costs one more round trip.
+            scalars: Numbers to monitor, such as `{"loss": loss}`, or arrays with one element. `paramserver status`, the
+                page and Prometheus show their means over the ranks. A model has at most 16 names.
 
         Returns:
             A future of the weights after the step. It completes when the update is applied and on the disks of a
@@ -479,6 +489,8 @@ class Model:
             FailedPrecondition: A step is in flight, `step` is not the current step, the handle has no rank, or
                 `position` differs from a `pending_position`.
         """
+        if scalars is not None:
+            self._steps.carry(scalars)
         with self._steps.naming_batch():
             return self._steps.push_pull(
                 gradients,
@@ -501,6 +513,7 @@ class Model:
         hyperparameters: Hyperparameters | None = None,
         table_rates: Mapping[str, float] | None = None,
         position: Position = None,
+        scalars: Mapping[str, Any] | None = None,
     ) -> Handover:
         """Begin the current step, to submit its gradients tensor by tensor during the backward pass.
 
@@ -514,6 +527,7 @@ class Model:
             hyperparameters: As in `push_pull`.
             table_rates: As in `push_pull`.
             position: As in `push_pull`.
+            scalars: As in `push_pull`.
 
         Returns:
             The open step. No other step can be pushed until it is finished.
@@ -523,6 +537,8 @@ class Model:
             FailedPrecondition: A step is in flight, `step` is not the current step, or the handle has no rank.
             ParameterServerError: The handle's previous step failed with this error.
         """
+        if scalars is not None:
+            self._steps.carry(scalars)
         return self._calls.result(self._steps.begin(step, out, hyperparameters, table_rates, position=position))
 
     def push(
@@ -537,6 +553,7 @@ class Model:
         rows: Rows | None = None,
         table_rates: Mapping[str, float] | None = None,
         position: Position = None,
+        scalars: Mapping[str, Any] | None = None,
     ) -> Future[Pushed]:
         """Push this rank's gradient without requesting the weights.
 
@@ -546,6 +563,8 @@ class Model:
         Returns:
             A future that completes when every block is applied. `pull()` then returns the new weights.
         """
+        if scalars is not None:
+            self._steps.carry(scalars)
         with self._steps.naming_batch():
             return self._steps.push(
                 gradients,

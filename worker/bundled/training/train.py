@@ -27,7 +27,7 @@ from paramserver.worker import device as devices
 from paramserver.worker.api.arguments import ANY_RANK
 from paramserver.worker.api.client.client import Client, SessionPlace, connect, waits_for_opening
 from paramserver.worker.api.link import Link
-from paramserver.worker.api.model.model import Model
+from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.bundled.data.batches import ImageBatch
 from paramserver.worker.bundled.data.prefetch import Prefetch
 from paramserver.worker.bundled.training import provenance
@@ -224,6 +224,8 @@ class _Run:
                 # finished the run without this worker.
                 last = model.step >= config.steps
                 found = self._evaluate(link) if last or (step + 1) % self._evaluate_every == 0 else None
+                if found is not None:  # The last evaluation has no later push that could carry it.
+                    steps_of(model).meter.scalars.add(step, {"accuracy": float(found.accuracy)})
                 self._emit(
                     StepDone(done_s, step, loss, found.accuracy if found else None, found.loss if found else None)
                 )
@@ -246,7 +248,7 @@ class _Run:
             link.discard()
             self._device.free()
             loss = self._gradient(link, batch)
-        return loss, link.push_pull(step=step, timeout=min(self._config.patience_s, ATTEMPT_S))
+        return loss, link.push_pull(step=step, timeout=min(self._config.patience_s, ATTEMPT_S), scalars={"loss": loss})
 
     def _gradient(self, link: Link, batch: ImageBatch) -> float:
         """Compute the gradient and return the loss. `link` copies each tensor's gradient to the host when ready."""

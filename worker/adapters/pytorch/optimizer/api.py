@@ -40,7 +40,7 @@ from paramserver.worker.adapters.pytorch.optimizer.worker_update import WorkerUp
 from paramserver.worker.adapters.pytorch.resume.probe import Probe
 from paramserver.worker.adapters.run_identity import RunIdentity
 from paramserver.worker.api.client.client import Client
-from paramserver.worker.api.model.model import Model
+from paramserver.worker.api.model.model import Model, StepTimes
 
 __all__ = ["DistributedOptimizer"]
 
@@ -227,10 +227,24 @@ class DistributedOptimizer(torch.optim.Optimizer):
         """
         return self.model.grad_norm
 
+    @property
+    def step_times(self) -> StepTimes | None:
+        """Where this rank's recent steps spent their time, as in `Model.step_times`.
+
+        In a process group, it is None except in the first process.
+        """
+        model = self._participant.held_model
+        return None if model is None else model.step_times
+
     @internals.uncompiled
     @torch.no_grad()
     def step(
-        self, closure: Callable[[], Any] | None = None, *, timeout: float | None = None, position: Any = None
+        self,
+        closure: Callable[[], Any] | None = None,
+        *,
+        timeout: float | None = None,
+        position: Any = None,
+        scalars: Mapping[str, Any] | None = None,
     ) -> Any:
         """Submit the gradients, wait until the servers have applied the step, and update the parameters in place.
 
@@ -240,6 +254,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
             timeout: The timeout in seconds. The default is the optimizer's timeout.
             position: Where this step's batch ends in your stream, as in `Model.push`. A restarted worker reads it from
                 `model.position` and `model.pending_position`, after `track`. `model.stream` does this for you.
+            scalars: Numbers or one-element tensors to monitor, such as `{"loss": loss}`, as in `Model.push_pull`. In a
+                process group, only those of the first process count.
 
         Returns:
             The result of `closure`.
@@ -258,6 +274,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             if isinstance(self._stock, OwnOptimizers):
                 self._stock.step(skip=False)
             return None
+        record_scalars = None if scalars is None else participant.check_scalars(scalars)
         if position is not None:
             participant.use_positions()
         # In a process group, `check_run` is a collective call, so every process must make it. `_ignores_position()` may
@@ -266,6 +283,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
             participant.check_run(lambda run: run.check_unaware() if self._ignores_position() else None)
             self._check_outdated()
             participant.announce()
+            participant.report_device()
 
         def evaluate() -> Any:
             nonlocal loss
@@ -291,6 +309,8 @@ class DistributedOptimizer(torch.optim.Optimizer):
                 evaluate()
                 if not participant.step_at(position, scaling, timeout):
                     return loss
+            if record_scalars is not None and not repeated:
+                record_scalars()
             self._after_step(repeated=repeated)
         except BaseException:
             # A GradScaler removes these attributes only if `step` returns normally.

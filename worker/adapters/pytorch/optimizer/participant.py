@@ -161,6 +161,27 @@ class Participant(abc.ABC):
             print(f"paramserver: rank {model.rank} resumes {model.name!r} at step {model.step}", file=sys.stderr)
         self._announced = True
 
+    @property
+    def held_model(self) -> Model | None:
+        """The model, in the process that holds the rank. It is None in the other processes of a group."""
+        return getattr(self.model, "real", self.model) if self._group.leads else None
+
+    def report_device(self) -> None:
+        parameters = (one for group in self.settings.param_groups for one in group["params"])
+        if (model := self.held_model) is not None:
+            steps_of(model).meter.device = next((str(one.device) for one in parameters), "")
+
+    def check_scalars(self, scalars: Mapping[str, Any]) -> Callable[[], None] | None:
+        """Return the function that records the scalars once the step is done. Raises InvalidArgument.
+
+        The scalars cannot accompany the push, because an optimizer on the workers pushes after its step.
+        """
+        if (model := self.held_model) is None:
+            return None
+        recorder = steps_of(model).meter.scalars
+        values = recorder.check(scalars)
+        return lambda: recorder.add(self.model.step - 1, values)
+
     def tensors(self) -> dict[str, torch.Tensor]:
         """Return what a rehearsal compares. A table's rows stay on the servers, so its gradient represents them."""
         tables = {f"table {at} gradient": one.grad for at, one in enumerate(getattr(self._weights, "placeholders", ()))}

@@ -177,6 +177,7 @@ class AllReduce:
                 if (found := mismatch.found) is None or found.non_finite is Policy.ALLOW:
                     raise
                 self._model = once_free(lambda: opening(**given, non_finite=found.non_finite))
+            steps_of(self._owner).meter.source = steps_of(self._model).meter
             self._out = self._model.buffer()
             self.values = {name: torch.from_numpy(array) for name, array in self._out.items()}
             """The result of the last exchange, by tensor name."""
