@@ -12,6 +12,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from functools import cache
 from typing import Any, Protocol
 
+from paramserver.server.shard.leader.step_metrics import StepObserver
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime import NodeRuntime
 from paramserver.consensus.runtime.interface import WorkerThreads
@@ -253,6 +254,7 @@ class Server(Process):
                 counters=counters,
                 on_alarm=world.alarm,
                 on_leading=lambda group, term: world.leading(self, group, term),
+                steps=StepObserver(self.loop.time),
                 status=StatusSources(
                     alarms=lambda: [*self._fault_alarms.lines(), *self._alarms.lines()],
                     disk_full=runtime.disk_full,

@@ -43,7 +43,7 @@ class StepFigures(StepObserver):
     """The step statistics of this node, used only on the event loop. `now_s` is a monotonic clock."""
 
     def __init__(self, now_s: Callable[[], float]) -> None:
-        self.now_s = now_s
+        super().__init__(now_s)
         self.models: OrderedDict[int, ModelWaits] = OrderedDict()
         self.staleness: OrderedDict[int, dict[int, tuple[int, int]]] = OrderedDict()
         """For each asynchronous model and rank, the number of pushes and the sum of their staleness."""

@@ -8,10 +8,11 @@ from paramserver.consensus.runtime.interface import Outcome
 
 
 class StepObserver:
-    """An observer that does nothing. The simulator uses it, and real servers use a subclass."""
+    """An observer that records nothing. The simulator uses it, and real servers use a subclass."""
 
-    now_s: Callable[[], float] = float
-    """The clock with which the leader times steps. This one is stopped."""
+    def __init__(self, now_s: Callable[[], float] = float) -> None:
+        self.now_s = now_s
+        """The monotonic clock with which the leader times steps. The default is stopped."""
 
     def contributed(self, model: int, rank: int, *, first: bool, last: bool) -> None:
         """Record that a rank's first block of a step has arrived.
