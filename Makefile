@@ -180,6 +180,9 @@ test-gpu: $(CUPY_ENV) ## Test with the real CuPy, on a GPU or else on a software
 test-versions: kernels ## Test the oldest and newest frameworks, installed with pip, conda and uv
 	@tools/test_versions.sh $(ARGS)
 
+test-browser: install ## Test the monitoring page in Chromium, which must be installed
+	@$(BIN)/python -m benchmarks.peers.isolation $(BIN)/python -m pytest tests/adapters/browser $(ARGS)
+
 test-deploy: install $(call env,torch) ## Test the Helm chart, alerts, Slurm script and image with the real tools
 	@tools/test_deploy.sh $(ARGS)
 

@@ -34,7 +34,7 @@ FILES_MAX = 6
 LISTS = "tests/lists.txt"
 ADAPTERS = "tests/adapters/"
 OTHER_ENVIRONMENT = re.compile(r"tests/adapters/|tests/unit/worker/device/")
-MANUAL_TARGETS = ("test-deploy", "test-engines", "test-llm", "test-versions")
+MANUAL_TARGETS = ("test-browser", "test-deploy", "test-engines", "test-llm", "test-versions")
 """CI omits these targets, which need root or large downloads. They are reported, but not run."""
 NO_TESTS = 5
 """The exit status of pytest if it has selected no test."""

@@ -115,7 +115,26 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Model {{ $labels.model }} has workers but has made no step for ten minutes
-          description: "`paramserver_rank_last_total` and `paramserver status` show which rank it is waiting for."
+          description: "`paramserver status` names the rank or the server that it is waiting for."
+      - alert: ParamserverStraggler
+        expr: max by (job, model, rank) (paramserver_job_rank_waited_ratio) >= 0.2
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: Model {{ $labels.model }} waits for rank {{ $labels.rank }} during {{ $value | humanizePercentage }} of each step
+          description: "`paramserver model show` names its host, and whether it computes slowly or has a slow link."
+      # The steps of a small model always consist mostly of the exchange, so the part must also have become slower.
+      - alert: ParamserverExchangeSlow
+        expr: >-
+          max by (job, model, part) (paramserver_job_step_seconds{part=~"sending|committing|receiving"})
+          > 2 * quantile_over_time(0.1, max by (job, model, part) (paramserver_job_step_seconds)[6h:1m])
+          and max by (job, model, part) (paramserver_job_step_seconds) > ignoring (part) group_left
+          0.4 * sum by (job, model) (max by (job, model, part) (paramserver_job_step_seconds))
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: In model {{ $labels.model }}, {{ $labels.part }} has more than doubled, and takes over 40% of each step
+          description: "`paramserver status` names the disk, CPU or link that limits the job."
       - alert: ParamserverStreamStalled
         expr: >-
           count by (job, model) (

@@ -19,6 +19,7 @@ from paramserver.cli.text import SENTENCE_MAX, escape
 if TYPE_CHECKING:
     from paramserver.admin.requests import ClusterView
     from paramserver.admin.status import Answer
+    from paramserver.v1.paramserver_pb2 import JobsRequest
 
 DESCRIPTION = """\
 Check the cluster's health. Exit with 0 only if every group has a working leader and can commit writes. Warnings, such
@@ -101,7 +102,7 @@ def _check_member(node: int | None, answers: Sequence[Answer], view: ClusterView
 
 
 def poll_nodes(
-    servers: Sequence[str], timeout_s: float, blocks: bool = False
+    servers: Sequence[str], timeout_s: float, blocks: bool = False, jobs: JobsRequest | None = None
 ) -> tuple[Sequence[Answer], ClusterView | None]:
     """Query all nodes. Return their responses, and the cluster as the metadata group's leader sees it, or None."""
     from paramserver.admin import status
@@ -109,7 +110,7 @@ def poll_nodes(
     from paramserver.common.errors import Refusal
 
     try:
-        answers = status.ask_cluster(servers, blocks=blocks, timeout_s=timeout_s)
+        answers = status.ask_cluster(servers, blocks=blocks, jobs=jobs, timeout_s=timeout_s)
     except Refusal as refusal:
         raise CommandError(refusal.message, refusal.hint, code=codes.USAGE) from None
     return answers, view_of(answers, timeout_s)

@@ -1,4 +1,4 @@
-"""Implements `paramserver status`, which shows the health, then the models and runs, then the nodes and groups.
+"""Implements `paramserver status`, which shows the jobs, the health, the models and runs, and the nodes and groups.
 
 A node that does not respond is listed as unreachable. The command fails only if no node responds.
 """
@@ -17,7 +17,7 @@ from paramserver.cli import codes, flags, load, reads
 from paramserver.cli.cluster import health
 from paramserver.cli.cluster.groups import marks, stops, unanswered, underway
 from paramserver.cli.flags import Flag
-from paramserver.cli.models import runs, table_usage
+from paramserver.cli.models import runs, table_usage, training
 from paramserver.cli.text import SENTENCE_MAX, escape, table, terminal_width, wrapped
 
 if TYPE_CHECKING:
@@ -31,17 +31,21 @@ if TYPE_CHECKING:
     )
     from paramserver.server.observe.health import ClusterHealth
 
-DESCRIPTION = "Show the cluster's health, models, runs, tables and reads, followed by its nodes, groups and load."
+DESCRIPTION = "Show each job's progress and bottleneck, and then the cluster's health, models, reads and nodes."
 EPILOG = "example:\n  paramserver status --servers 127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103\n"
 FLAGS = (
     flags.SERVERS,
-    Flag("--all", "also print the groups, replicas and load on a terminal; a pipe or file always receives them"),
+    Flag("--all", "print all jobs and columns, and the groups, replicas and load, which a pipe or file always gets"),
     Flag("--blocks", "also print the version and digest of every block on every replica"),
     Flag("--json", "print one JSON object"),
     Flag("--timeout", "how long to wait for each node", flags.number(0.05, 600), 2.0, "SECONDS"),
 )
 ROLES_SHOWN = ("voter", "learner", "incoming", "outgoing")
 MODEL_HEAD = ("id", "generation", "state", "parameters", "view", "ranks", "group:blocks", "version", "digests")
+NODE_HEAD = ("node", "address", "state", "incarnation", "version", "kernels")
+DETAILS = ("id", "generation", "view", "group:blocks", "digests", "incarnation", "kernels")
+"""The columns that only --all prints."""
+JOBS_SHOWN = 5
 DIGEST_SHOWN = 12
 """The number of characters of a digest that tables show. --json prints the complete digest."""
 
@@ -49,8 +53,10 @@ DIGEST_SHOWN = 12
 def run(values: flags.Values, problems: list[str]) -> int:
     flags.raise_problems(problems, "status")
     from paramserver.admin import status
+    from paramserver.v1.paramserver_pb2 import JobsRequest
 
-    answers, view = health.poll_nodes(values["servers"], values["timeout"], blocks=True)
+    jobs = JobsRequest(ranks=training.RANKS_SHOWN)
+    answers, view = health.poll_nodes(values["servers"], values["timeout"], blocks=True, jobs=jobs)
     leader = status.leader_of(answers, health.CATALOGUE_GROUP)
     # A run is a published model, whose versions are models named NAME@NUMBER.
     names = {one.name.rpartition("@")[0] for node in status.reached(answers) for one in node.models} - {""}
@@ -59,21 +65,29 @@ def run(values: flags.Values, problems: list[str]) -> int:
         print(json.dumps(as_json(answers, view) | {"runs": stored}))
     elif status.reached(answers):
         width = terminal_width()
-        brief = sys.stdout.isatty() and not values["all"] and not values["blocks"]
-        shown = lines(answers, blocks=values["blocks"], view=view, width=width, stored=stored, brief=brief)
+        details = values["all"] or values["blocks"]
+        brief = sys.stdout.isatty() and not details
+        shown = lines(
+            answers, blocks=values["blocks"], view=view, width=width, stored=stored, brief=brief, details=details
+        )
         if sys.stdout.isatty():  # in a pipe or file, keep each message on one line for grep
-            shown = [part for line in shown for part in wrapped(line, width)]
-            if len(shown) >= shutil.get_terminal_size().lines:  # Repeat the health, which has scrolled away.
-                shown += ["", *shown[: shown.index("")]]
+            shown = _wrapped(shown, width)
+            if len(shown) >= shutil.get_terminal_size().lines:  # Repeat the summary, which has scrolled away.
+                shown += ["", *_wrapped(_summary(answers, view, JOBS_SHOWN), width)]
         print("\n".join(shown))
     if not status.reached(answers):
         raise unanswered(answers)
     return codes.OK
 
 
+def _wrapped(shown: Sequence[str], width: int) -> list[str]:
+    return [part for line in shown for part in wrapped(line, width)]
+
+
 def as_json(answers: Sequence[Answer], view: ClusterView | None = None) -> dict[str, Any]:
     """Return the object that --json prints. It has these keys:
 
+    - `jobs`: the progress, scalars, step times, bottleneck and worst ranks of each job.
     - `health`: the level with its problems, the lag of each node, and what limits training.
     - `placement`: the nodes, group members and replica moves that the metadata group's leader reports, or null if that
       group has no leader.
@@ -88,11 +102,14 @@ def as_json(answers: Sequence[Answer], view: ClusterView | None = None) -> dict[
     from paramserver.admin import status
     from paramserver.admin.health import assess
     from paramserver.admin.stopped_groups import stopped
+    from paramserver.server.observe.job_json import job_json
+    from paramserver.server.observe.jobs import jobs_of
 
     return {
+        "jobs": [job_json(job) for job in jobs_of(status.reached(answers))],
         "health": asdict(assess(answers, view)),
         "placement": asdict(view) if view is not None else None,
-        "nodes": [asdict(node) for node in status.reached(answers)],
+        "nodes": [_node_json(node) for node in status.reached(answers)],
         "unreachable": [
             {"address": one.address, "cause": one.cause, "node": one.node}
             for one in answers
@@ -106,6 +123,11 @@ def as_json(answers: Sequence[Answer], view: ClusterView | None = None) -> dict[
     }
 
 
+def _node_json(node: NodeReport) -> dict[str, Any]:
+    """Return a node's status without the reports from which the key `jobs` is built."""
+    return {key: value for key, value in asdict(node).items() if key not in ("jobs", "awaited")}
+
+
 def lines(
     answers: Sequence[Answer],
     *,
@@ -114,8 +136,12 @@ def lines(
     width: int | None = None,
     stored: Sequence[dict[str, Any]] = (),
     brief: bool = False,
+    details: bool = True,
 ) -> list[str]:
-    """Format the status and the `stored` runs. Tables are at most `width` columns wide; messages are not wrapped."""
+    """Format the status and the `stored` runs. Tables are at most `width` columns wide; messages are not wrapped.
+
+    `brief` omits the groups, replicas and load. Without `details`, only the first jobs and main columns appear.
+    """
     from paramserver.admin import status
     from paramserver.admin.health import assess
 
@@ -123,21 +149,17 @@ def lines(
     models, run_names = _models(nodes), {escape(one["name"]) for one in stored}
     internal = [row for row in models if "@" in row[0] or row[0] in run_names]
     own = [row for row in models if "@" not in row[0] and row[0] not in run_names]
-    node_head = ("node", "address", "state", "incarnation", "version", "kernels")
-    cluster_health = assess(answers, view)
-    out = [f"health {cluster_health.level}: {cluster_health.summary}", *stops(answers)]
-    out += [f"! {escape(one, SENTENCE_MAX)}" for one in cluster_health.problems]
-    out += [cluster_health.redundancy] if cluster_health.redundancy else []
-    out += [cluster_health.bottleneck] if cluster_health.bottleneck else []
+    hidden = () if details else DETAILS
+    out = _summary(answers, view, None if details else JOBS_SHOWN)
     if own or not stored:
-        out += ["", *(table(("model", *MODEL_HEAD), own, width) if own else ["no models yet"])]
+        out += ["", *(_table(("model", *MODEL_HEAD), own, hidden, width) if own else ["no models yet"])]
     out += runs.overview(stored, width)
     out += table_usage.lines(table_usage.usage(answers), width)
     out += reads.lines(answers, width)
     out += ["", f"cluster {escape(nodes[0].cluster)}" if nodes else "cluster unknown"]
     out += [f"protocol {escape(one)}" for one in sorted({node.protocol for node in nodes})] + [""]
-    out += table(node_head, [*(_node(answer, view) for answer in answers), *_unlisted(answers, view)], width)
-    out += _paces(nodes, cluster_health, width)
+    out += _table(NODE_HEAD, [*(_node(answer, view) for answer in answers), *_unlisted(answers, view)], hidden, width)
+    out += _paces(nodes, assess(answers, view), width)
     if brief:
         return [*out, "", *(underway(view) if view else ()), "paramserver status --all shows groups, replicas and load"]
     out += _loads(nodes, width)
@@ -152,8 +174,35 @@ def lines(
     out += ["", *table(head, sorted(rows, key=lambda row: (int(row[0]), int(row[1]))), width, keys=2)]
     out += load.lines(answers, width)
     if internal:
-        out += ["", *table(("internal model", *MODEL_HEAD), internal, width)]
+        out += ["", *_table(("internal model", *MODEL_HEAD), internal, hidden, width)]
     return out + _blocks(nodes, width) if blocks else out
+
+
+def _summary(answers: Sequence[Answer], view: ClusterView | None, jobs_max: int | None) -> list[str]:
+    """Format the jobs, and then the cluster's health with its problems."""
+    from paramserver.admin import status
+    from paramserver.admin.health import assess
+    from paramserver.server.observe.jobs import jobs_of
+
+    jobs = [job for job in jobs_of(status.reached(answers)) if training.has_trained(job)]
+    out = [line for job in jobs[:jobs_max] for line in training.headline(job)]
+    if jobs_max is not None and len(jobs) > jobs_max:
+        out.append(f"and {len(jobs) - jobs_max} more; --all lists every job")
+    if jobs:
+        out.append("")
+    cluster_health = assess(answers, view)
+    out += [f"health {cluster_health.level}: {cluster_health.summary}", *stops(answers)]
+    out += [f"! {escape(one, SENTENCE_MAX)}" for one in cluster_health.problems]
+    out += [cluster_health.redundancy] if cluster_health.redundancy else []
+    if cluster_health.bottleneck and not training.explains_steps(jobs):
+        out.append(cluster_health.bottleneck)
+    return out
+
+
+def _table(head: Sequence[str], rows: Sequence[Sequence[str]], hidden: Sequence[str], width: int | None) -> list[str]:
+    """Format a table without the `hidden` columns."""
+    kept = [at for at, name in enumerate(head) if name not in hidden]
+    return table([head[at] for at in kept], [[row[at] for at in kept] for row in rows], width)
 
 
 def _paces(nodes: Sequence[NodeReport], cluster_health: ClusterHealth, width: int | None) -> list[str]:

@@ -20,11 +20,13 @@ from paramserver.cli.changes import ASK_TIMEOUT_S, JSON, LOOKING, SERVERS, Verb
 from paramserver.cli.codes import CommandError
 from paramserver.cli.connecting import connected, connected_as_operator, told
 from paramserver.cli.flags import Flag
-from paramserver.cli.models import runs, streams, table_usage
+from paramserver.cli.models import runs, streams, table_usage, training
 from paramserver.cli.text import SENTENCE_MAX, escape, listing, terminal_width
+from paramserver.common.listing import listed
 from paramserver.worker.types.spec import USUAL_GRACE_MS
 
 if TYPE_CHECKING:
+    from paramserver.admin.status import Answer
     from paramserver.wire.table_usage import TableUsage
     from paramserver.worker.api.client.client import Client
     from paramserver.worker.cluster.catalogue import Description, ModelSummary, PublishedVersion, Round
@@ -146,20 +148,29 @@ def _list(values: flags.Values) -> int:
 
 
 def _show(values: flags.Values) -> int:
+    from paramserver.admin.status import reached
+    from paramserver.server.observe.job_json import job_json
+    from paramserver.server.observe.jobs import jobs_of
+
     with connected_as_operator(values) as client:
         fragments = client.fragments(values["MODEL"])
         run = runs.summary(client, fragments[0]) if _run_version(fragments[0]) else None
         pushes, stream = _pushes(client, fragments[0]), _stream(client, fragments[0])
-    used = _table_usage(values, fragments[0])
     if run is not None:
         print(json.dumps(_as_json(fragments[0]) | run) if values["json"] else runs.described(run))
-    elif not values["json"]:
+        return codes.OK
+    answers = _statuses(values, fragments[0])
+    used = [one for one in table_usage.usage(answers) if one.model == fragments[0].model]
+    job = next((one for one in jobs_of(reached(answers)) if one.model == fragments[0].model), None)
+    if not values["json"]:
         described = "\n\n".join(_described(one, pushes) for one in fragments)
-        print(described, *table_usage.lines(used), *streams.lines(stream), sep="\n")
-    elif len(fragments) == 1:
-        print(json.dumps(_as_json(fragments[0], used) | {"pushes": pushes, "stream": stream}))
+        print(*training.lines(job), described, *table_usage.lines(used), *streams.lines(stream), sep="\n")
+        return codes.OK
+    if len(fragments) == 1:
+        fields = _as_json(fragments[0], used) | {"pushes": pushes, "stream": stream}
     else:
-        print(json.dumps({"name": values["MODEL"], "fragments": list(map(_as_json, fragments))}))
+        fields = {"name": values["MODEL"], "fragments": list(map(_as_json, fragments))}
+    print(json.dumps(fields | {"job": job and job_json(job)}))
     return codes.OK
 
 
@@ -192,11 +203,13 @@ def _stream(client: Client, model: Description) -> dict[str, Any] | None:
         return None
 
 
-def _table_usage(values: flags.Values, model: Description) -> list[TableUsage]:
+def _statuses(values: flags.Values, model: Description) -> Sequence[Answer]:
+    """Return the nodes' statuses, with every rank and the curves of the model's job."""
     from paramserver.admin import status
+    from paramserver.v1.paramserver_pb2 import JobsRequest
 
-    answers = status.ask_cluster(values["servers"]) if model.spec.tables else ()
-    return [one for one in table_usage.usage(answers) if one.model == model.model]
+    jobs = JobsRequest(ranks=model.spec.ranks, curves=values["json"])
+    return status.ask_cluster(values["servers"], model=model.model, jobs=jobs)
 
 
 def _as_json(model: Description, used: Sequence[TableUsage] = ()) -> dict[str, object]:
@@ -249,7 +262,7 @@ def _described(model: Description, pushes: int | None = None) -> str:
     from paramserver.model.spec import Mode
 
     spec = model.spec
-    held = ", ".join(str(one.rank) for one in model.ranks if one.held) or "none"
+    held = listed([one.rank for one in model.ranks if one.held], ", ") or "none"
     state = "open" if model.open else "uninitialized"
     ranks = f"{spec.ranks} ranks"
     if spec.mode is not Mode.FIXED:
@@ -505,7 +518,7 @@ LIST = runs.StorageVerb(
     _list,
 )
 SHOW = Verb(
-    "Show a model's tensors, optimizer, learning rates, ranks and block placement.",
+    "Show a model's job with its bottleneck and ranks, and then its optimizer, block placement and tensors.",
     f"example:\n  paramserver model show digits {SOME}\n",
     (MODEL, *LOOKING),
     "model show",

@@ -16,6 +16,8 @@ from paramserver.server.catalogue.state import NodeState
 from paramserver.server.observe import read_summary
 from paramserver.server.observe.health import judge
 from paramserver.server.observe.history import INTERVAL_S, INTERVALS, add_commits
+from paramserver.server.observe.job_json import job_json
+from paramserver.server.observe.jobs import Job, jobs_of
 from paramserver.server.observe.model_summary import summaries
 from paramserver.server.observe.node_status import PaceReport, UnreachableNode, reached, read_node
 from paramserver.server.peers.groups import Groups
@@ -27,6 +29,8 @@ from paramserver.wire.methods import Method
 ASK_TIMEOUT_S = 1.0
 FRESH_S = 0.9
 """How long an overview is cached."""
+RANKS_SHOWN = 12
+"""The most ranks of a job that the page lists."""
 INCIDENTS_SHOWN = 50
 SAME_S = 5.0
 """Events with the same text within this many seconds are shown as one event."""
@@ -68,6 +72,7 @@ class Picture:
             for (node, address), answer in zip(places.items(), found, strict=True)
         ]
         reads = read_summary.summaries(report for node in reached(statuses) for report in node.reads)
+        jobs = jobs_of(reached(statuses))
         return {
             "health": asdict(judge(statuses, self._groups.layout, self._groups.nodes or None)),
             "cluster": next((one.cluster.hex() for one in answers), ""),
@@ -76,16 +81,17 @@ class Picture:
                 self._node(node, address, answer) for (node, address), answer in zip(places.items(), found, strict=True)
             ],
             "groups": _groups([state for one in answers for state in one.groups], self._groups.layout),
+            "jobs": [job_json(job) for job in jobs],
             "models": summaries(answers),
             "reads": [asdict(one) for one in reads],
             "interval_s": INTERVAL_S,
             "commits": _commits(answers),
             "alarms": [{"node": one.node, "text": text} for one in answers for text in one.alarms],
-            "incidents": _incidents(answers),
+            "incidents": _incidents(answers, jobs),
         }
 
     async def _ask(self, node: int, address: str) -> pb.NodeStatus | None:
-        request = pb.StatusRequest(brief=True, picture=True)
+        request = pb.StatusRequest(brief=True, picture=True, jobs=pb.JobsRequest(ranks=RANKS_SHOWN, curves=True))
         if node == self._groups.node:
             return await self._status(request)
         try:
@@ -152,12 +158,14 @@ def _commits(answers: Iterable[pb.NodeStatus]) -> list[dict[str, float] | None]:
     ]
 
 
-def _incidents(answers: Iterable[pb.NodeStatus]) -> list[dict[str, Any]]:
-    """Return the events of all nodes, newest first. An event that several nodes reported appears once."""
+def _incidents(answers: Iterable[pb.NodeStatus], jobs: Iterable[Job]) -> list[dict[str, Any]]:
+    """Return the events of all nodes and jobs, newest first. An event that several nodes reported appears once."""
+    events = [(one.ago_seconds, one.text) for answer in answers for one in answer.incidents]
+    events += [(one.ago_s, f"{job.name}: {one.text}") for job in jobs for one in job.events]
     shown: list[dict[str, Any]] = []
-    for one in sorted((one for answer in answers for one in answer.incidents), key=lambda one: one.ago_seconds):
-        if not any(each["text"] == one.text and one.ago_seconds - each["ago_s"] < SAME_S for each in shown):
-            shown.append({"ago_s": round(one.ago_seconds, 1), "text": one.text})
+    for ago_s, text in sorted(events, key=lambda event: event[0]):
+        if not any(each["text"] == text and ago_s - each["ago_s"] < SAME_S for each in shown):
+            shown.append({"ago_s": round(ago_s, 1), "text": text})
         if len(shown) == INCIDENTS_SHOWN:
             break
     return shown

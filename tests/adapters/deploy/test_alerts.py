@@ -207,6 +207,27 @@ def test_alerts_tell_a_stalled_stream_from_a_quiet_one(metrics: dict[str, str], 
     expect_alert(metrics, alert, tmp_path)
 
 
+def step(computing: str, committing: str) -> dict[str, str]:
+    return {'job_step_seconds{part="computing"}': computing, 'job_step_seconds{part="committing"}': committing}
+
+
+@pytest.mark.parametrize(
+    ("metrics", "alert"),
+    [
+        ({'job_rank_waited_ratio{rank="2"}': "0.6x80"}, "Straggler"),
+        ({'job_rank_waited_ratio{rank="2"}': "0.05x80"}, ""),
+        ({'job_rank_waited_ratio{rank="1"}': "0.6x49 0x30", 'job_rank_waited_ratio{rank="2"}': "0x49 0.6x30"}, ""),
+        (step("1x80", "0.1x24 2x55"), "ExchangeSlow"),
+        (step("1x80", "2x80"), ""),
+        (step("1x80", "0.01x24 0.1x55"), ""),
+        (step("1x24 9x55", "0.1x80"), ""),
+    ],
+    ids=["straggler", "balanced", "changing ranks", "slow disks", "small model", "minor part", "more computing"],
+)
+def test_alerts_cover_a_straggler_and_a_slower_exchange(metrics: dict[str, str], alert: str, tmp_path: Path) -> None:
+    expect_alert(metrics, alert, tmp_path)
+
+
 def test_every_query_of_the_dashboard_is_valid(tmp_path: Path) -> None:
     panels = json.loads((DEPLOY / "grafana" / "paramserver.json").read_text())["panels"]
     queries = [target["expr"].replace("$__rate_interval", "1m") for panel in panels for target in panel["targets"]]

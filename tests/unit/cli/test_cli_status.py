@@ -209,9 +209,9 @@ def test_the_verdict_stays_visible_on_a_terminal(
         assert entry.dispatch(["status", "--servers", "a:1", *flags]) == 0
         return capsys.readouterr().out.splitlines()
 
-    piped = shown()
+    piped, complete = shown(), shown("--all")
     assert sum("follower" in line for line in piped) == 26
     monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
     assert len(shown()) < 24
     assert shown()[0] == piped[0] == f"health OK: 3 of 3 {SERVED}"
-    assert shown("--all") == [*piped, "", piped[0], "replicas 3: the cluster survives 1 more server failure"]
+    assert shown("--all") == [*complete, "", piped[0], "replicas 3: the cluster survives 1 more server failure"]
