@@ -12,7 +12,6 @@ from collections.abc import Callable, Coroutine, Sequence
 from functools import cache
 from typing import Any, Protocol
 
-from paramserver.server.shard.leader.step_metrics import StepObserver
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.runtime import NodeRuntime
 from paramserver.consensus.runtime.interface import WorkerThreads
@@ -44,6 +43,7 @@ from paramserver.server.observe.fault_alarms import FaultAlarms
 from paramserver.server.observe.resource_usage import ResourceUsage
 from paramserver.server.rpc.admin import ServerInfo, StatusSources
 from paramserver.server.security.clock import ClusterClock
+from paramserver.server.shard.leader.step_metrics import StepObserver
 
 OpenRuntime = Callable[[NodeConfig, Disk, HandshakingTransport], tuple[NodeRuntime, WorkerThreads]]
 """Creates a server's consensus runtime on its machine's simulated threads, log writer and clock."""
