@@ -57,6 +57,7 @@ nav:
           - Install and start: repository/README.md
           - models.md
           - guide/launch.md
+          - guide/watch.md
       - With NumPy or CuPy:
           - "Tutorial: port a NumPy script": tutorial-numpy.md
           - guide/client.md

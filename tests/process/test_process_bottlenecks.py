@@ -9,11 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.admin import status
 from paramserver.lab.cluster import Cluster, wait_for
-from paramserver.server.observe.jobs import jobs_of
-from paramserver.server.observe.node_status import reached
-from paramserver.v1 import paramserver_pb2 as pb
+from tests.process.jobs import job_of
 from tests.process.small import SMALL
 
 RANKS = 3
@@ -77,8 +74,7 @@ class Job:
         began_s = time.monotonic()
 
         def named():
-            answers = status.ask_all(list(self._cluster.addresses.values()), jobs=pb.JobsRequest(ranks=RANKS))
-            for job in jobs_of(reached(answers)):
+            if job := job_of(self._cluster.endpoints, "job"):
                 print(f"{kind} after {time.monotonic() - began_s:.0f} s: {job.bottleneck.text}; {job.times}")
                 if (job.bottleneck.kind, job.bottleneck.rank) == (kind, rank):
                     return job

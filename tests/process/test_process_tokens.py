@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import subprocess
@@ -122,6 +123,22 @@ def test_tokens_are_limited_by_role_and_model_pattern(cluster: Cluster, folder: 
     with paramserver.connect(cluster.endpoints, tls=made(cluster, folder, "reader", models="run2*")) as client:
         with pytest.raises(paramserver.errors.FailedPrecondition, match=r"models that match run2\*"):
             client.model("run1_a").pull()
+
+
+def test_the_status_shows_a_limited_token_only_its_own_jobs(cluster: Cluster, folder: Path) -> None:
+    with paramserver.connect(cluster.endpoints) as client:
+        for name in "watched", "unwatched":
+            with client.model(name, optimizer=paramserver.sgd(1.0), rank=0, initial=ZEROS) as model:
+                model.push(ONES, scalars={"loss": 1.0}).result()
+
+    def jobs(models: str) -> set[str]:
+        token = {ACCESS_TOKEN: made(cluster, folder, "reader", models=models).access_token}
+        command = [sys.executable, "-m", "paramserver", "status", "--json", "--servers", cluster.endpoints]
+        printed = subprocess.check_output([*command, "--timeout=60"], env=os.environ | token)
+        return {job["name"] for job in json.loads(printed)["jobs"]}
+
+    assert jobs("*watched") == {"watched", "unwatched"}
+    assert jobs("watched") == {"watched"}
 
 
 @needs_node

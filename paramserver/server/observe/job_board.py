@@ -1,8 +1,8 @@
 """Collects the workers' reports on the leader of the metadata group, and describes the jobs on request.
 
 Workers report with their lease renewals, so a new leader knows every rank again after one renewal. Only the scalars are
-logged, at most once per STORE_S for each model. A report never makes a renewal fail or wait. This module runs on the
-event loop.
+logged, once per STORE_S for each model and when a worker leaves. A report never makes a renewal fail or wait. This
+module runs on the event loop.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from paramserver.server.catalogue.state import Lease, ModelId, ModelRecord, Sess
 from paramserver.server.features import SCALARS
 from paramserver.server.observe.job_ranks import JobRanks
 from paramserver.server.observe.job_status import JobReport, Scalar
+from paramserver.server.security.tokens import may_access
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.job_reports import PARTS, POINTS_MAX, SCALARS_MAX, TEXT_CHARACTERS_MAX, Series, WorkerReport
 from paramserver.wire.messages import read
@@ -90,7 +91,7 @@ class JobBoard:
             self._storing = asyncio.create_task(self._keep_storing(), name="storing scalars")
 
     async def release(self, session: SessionId, request: pb.ReleaseRankRequest) -> None:
-        """Record that a worker is about to release its rank. Store the scalars now if it is the last worker."""
+        """Record that a worker is about to release its rank. The servers may stop next, so store its scalars now."""
         model, rank = self._machine.models.get(request.model), request.rank
         if model is None or not _is_job(model) or rank >= len(model.leases):
             return
@@ -99,8 +100,7 @@ class JobBoard:
         self._job(model).ranks.releasing(rank, request.lease_epoch)
         if request.HasField("report"):
             self.record(model, rank, request.report)
-        if sum(lease.held for lease in model.leases) == 1:
-            await self._store(model)
+        await self._store(model)
 
     def follow(self) -> None:
         """Record which workers have joined or gone. Call this about once per second."""
@@ -153,11 +153,14 @@ class JobBoard:
     # --- descriptions
 
     def jobs(self, *, ranks: int, curves: bool = False, model: ModelId = 0) -> list[JobReport]:
-        """Describe the jobs, or only that of `model`, with their worst `ranks` ranks. Only the leader has any."""
+        """Describe the jobs, or only that of `model`, with their worst `ranks` ranks. Only the leader has any.
+
+        A caller whose token is limited to some models gets only their jobs.
+        """
         self.follow()
         models = self._machine.models
         found = [models[one] for one in self._jobs if model in (0, one) and one in models]
-        found = [one for one in found if any(lease.epoch for lease in one.leases)]
+        found = [one for one in found if any(lease.epoch for lease in one.leases) and may_access(one.spec)]
         found.sort(key=lambda one: (not any(lease.held for lease in one.leases), -one.model))
         return [self._described(one, ranks, curves and at < CURVES_MAX) for at, one in enumerate(found[:JOBS_MAX])]
 

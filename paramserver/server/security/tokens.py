@@ -84,6 +84,12 @@ def limited() -> bool:
     return caller is not None and bool(caller.models)
 
 
+def may_access(spec: ModelSpec) -> bool:
+    """Return whether the current caller may access this model."""
+    caller = CALLER.get()
+    return caller is None or not caller.models or covers(caller.models, spec.name, spec, lambda _: False)
+
+
 def check_model(name: str, spec: ModelSpec | None, established: Callable[[ModelSpec], bool] = lambda _: False) -> None:
     """Raise `Refusal` if the current caller may not access the model. The arguments are those of `covers`."""
     caller = CALLER.get()

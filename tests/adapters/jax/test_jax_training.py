@@ -21,6 +21,7 @@ import pytest
 
 import paramserver
 from paramserver.lab.cluster import Cluster
+from tests.process.jobs import job_of
 
 ROOT = Path(__file__).parents[3]
 STEPS, BATCH, CLASSES, SEED = 200, 32, 10, 3
@@ -143,6 +144,21 @@ def test_two_ranks_match_optax_on_the_mean_gradient(cluster: Cluster, optimizer:
 def test_optax_style_update_matches_optax(cluster: Cluster) -> None:
     losses, params, _ = on_servers(cluster, "manner", ADAM[0], as_optax=True)
     assert_matches((losses, params), optax_reference(ADAM[1](), 1))
+
+
+def test_steps_report_their_loss_and_their_times(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("paramserver.worker.push.meter.PERIOD_S", 0.0)
+    params = {"w": jnp.ones(3)}
+    with paramserver.connect(cluster.endpoints) as client:
+        optimizer = paramserver.jax.optimizer(client, "watched", paramserver.sgd(0.1), rank=0, ranks=1)
+        state = optimizer.init(params)
+        for step in range(0, 6, 2):
+            updates, state = optimizer.update(params, state, params, scalars={"loss": jnp.float32(step)})
+            params, state = optimizer.step(updates, state, scalars={"loss": jnp.bfloat16(step + 1)})
+        assert optimizer.step_times.committing > 0
+    job = cluster.wait_for(lambda: job_of(cluster.endpoints, "watched"), "the job")
+    assert job.ranks[0].device == str(jax.devices()[0])
+    assert job.scalars[0].curve == tuple((step, step) for step in range(6))
 
 
 @pytest.mark.long

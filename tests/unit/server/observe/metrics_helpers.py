@@ -20,6 +20,7 @@ from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.offsets import Progress
 from paramserver.wire.records import POSITION_BYTES_MAX, POSITION_KEY, Record
 from paramserver.worker import plain_data
+from tests.unit.cli.job_helpers import job_with_straggler
 
 
 class Clock:
@@ -90,6 +91,7 @@ def full_scrape() -> str:
     spec = SimpleNamespace(name="run", mode=Mode.PUBLISHED)
     run = SimpleNamespace(model=9, spec=spec, rounds=(), published=[version], leases=[lease])
     collector._catalogue = lambda: [model, run, stored]
+    collector._jobs = lambda _: [job_with_straggler()]
     collector._holders = lambda: {1, 2}
     collector._gauges = lambda: dict.fromkeys(GAUGES, 1.0)
     collector._disk.seen = Space(1, 1, 1, 1)
