@@ -59,7 +59,7 @@ class ModelPushes(PushResponder, ABC):
         self._jobs = 0
         """The number of runs that the sum thread has not finished."""
         asynchronous = self.info.create.spec.mode.asynchronous
-        self._clock = StepClock(leader.step_metrics.now_s, self._send_times, asynchronous=asynchronous)
+        self._clock = StepClock(leader.step_metrics.now_s, asynchronous=asynchronous)
 
     def resync(self) -> None:
         """Drop all sums, and reload the versions and the view from the state machine.

@@ -15,17 +15,10 @@ from paramserver.wire.runs import Run
 
 
 class StepClock:
-    """The clock of one model. `send` sends the totals of a stream: its steps, waiting time and committing time."""
+    """The clock of one model. It has no reference to its owner (R8 no-cycles)."""
 
-    def __init__(
-        self,
-        now_s: Callable[[], float],
-        send: Callable[[RankStream, int, tuple[float, ...]], None],
-        *,
-        asynchronous: bool,
-    ) -> None:
+    def __init__(self, now_s: Callable[[], float], *, asynchronous: bool) -> None:
         self.now_s = now_s
-        self._send = send
         self._is_asynchronous = asynchronous
         self._last_run_s = self._last_frame_s = 0.0
 
@@ -51,8 +44,11 @@ class StepClock:
         times.committing_s += now_s - times.arrived_s
         times.arrived_s = now_s
 
-    def finish(self, streams: Iterable[RankStream]) -> None:
-        """End a step of these streams. Call this before its last block is acknowledged."""
+    def finish(self, streams: Iterable[RankStream], send: Callable[[RankStream, int, tuple[float, ...]], None]) -> None:
+        """End a step of these streams. Call this before its last block is acknowledged.
+
+        `send` sends the totals of a stream that has asked for them: its steps, waiting time and committing time.
+        """
         now_s = self.now_s()
         complete_s = now_s if self._is_asynchronous else self._last_frame_s
         for stream in streams:
@@ -61,7 +57,7 @@ class StepClock:
             times.waiting_s += complete_s - times.arrived_s
             times.committing_s += now_s - complete_s
             if times.steps and times.wanted_step is not None:
-                self._send(stream, times.wanted_step, (times.steps, times.waiting_s, times.committing_s))
+                send(stream, times.wanted_step, (times.steps, times.waiting_s, times.committing_s))
             elif times.steps:
                 continue
             times.steps, times.waiting_s, times.committing_s, times.wanted_step = 0, 0.0, 0.0, None
