@@ -142,6 +142,9 @@ class Contribution:
         )
         if (load := self._load.models.get(model)) is not None:
             progress.transferred_bytes = load.pushed_bytes + load.returned_bytes + load.pulled_bytes
+        if (waits := self._steps.models.get(model)) is not None:
+            rank, late = max(waits.ranks.items(), key=lambda item: item[1].late_s)
+            progress.late_rank, progress.late_seconds = rank, late.late_s
         if (track := self._history.tracks.get(model)) is not None:
             progress.idle_seconds, progress.stepped = track.idle_s(self._history.sampled_s), track.stepped
             if trained and track.stepped and progress.idle_seconds < WINDOW_S:

@@ -43,6 +43,7 @@ def _catalogue_index(status: pb.NodeStatus) -> int:
 def _summary(replicas: list[pb.ModelProgress], use: pb.ModelUse | None) -> Summary:
     first, steps = replicas[0], max(one.steps for one in replicas)
     mode = next((pb.Mode.Name(one.mode).lower() for one in replicas if one.mode), None)
+    straggler = max(replicas, key=lambda one: one.late_seconds)
     # Estimate the time since the model's last step. Each replica reports how long ago it applied that step. A lagging
     # replica applied it late and reports too short a time, so use the longest time.
     timed = [one for one in replicas if one.steps == steps and one.HasField("idle_seconds")]
@@ -60,6 +61,8 @@ def _summary(replicas: list[pb.ModelProgress], use: pb.ModelUse | None) -> Summa
         "open": any(one.open for one in replicas),
         "steps": steps,
         "bytes": None if published else sum(one.transferred_bytes for one in replicas),
+        "late_rank": straggler.late_rank,
+        "late_s": straggler.late_seconds,
         "active": recent if use is None else use.workers > 0,
         "idle_s": None if witness is None else round(witness.idle_seconds, 1),
         "idle_exact": witness is not None and witness.stepped,
@@ -86,6 +89,7 @@ def _with_runs(models: list[Summary], uses: Mapping[int, pb.ModelUse]) -> list[S
 
 def _run(name: str, fragments: list[Summary]) -> Summary:
     latest = min(fragments, key=lambda one: math.inf if one["idle_s"] is None else one["idle_s"])
+    straggler = max(fragments, key=lambda one: one["late_s"])
     return {
         **fragments[0],
         "name": name,
@@ -95,6 +99,8 @@ def _run(name: str, fragments: list[Summary]) -> Summary:
         "open": all(one["open"] for one in fragments),
         "steps": min(one["steps"] for one in fragments),
         "bytes": sum(one["bytes"] for one in fragments),
+        "late_rank": straggler["late_rank"],
+        "late_s": straggler["late_s"],
         "active": any(one["active"] for one in fragments),
         "idle_s": latest["idle_s"],
         "idle_exact": latest["idle_exact"],

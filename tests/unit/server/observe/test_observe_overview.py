@@ -44,7 +44,7 @@ def overview(unary: Unary, times: int = 1) -> dict[str, Any]:
         assert (request.brief, request.picture) == (True, True)
         old = pb.GroupState(group=1, role="leader", serving=True, term=3, leader_node=1)
         reported = pb.NodeStatus(node=1, state="serving", groups=[old])
-        reported.progress.add(model=7, name="<img src=x>", steps=11, transferred_bytes=6)
+        reported.progress.add(model=7, name="<img src=x>", steps=11, transferred_bytes=6, late_rank=1, late_seconds=2)
         reported.incidents.add(ago_seconds=2.5, text="node 3 is disconnected")
         return reported
 
@@ -69,7 +69,7 @@ def test_node_statuses_are_merged_into_one_overview() -> None:
     assert seen["health"]["summary"] == "2 of 3 nodes respond; group 0 has no working leader"
     assert "node 2: <b>" in seen["health"]["problems"]
     (model,) = seen["models"]
-    assert (model["steps"], model["bytes"]) == (12, 11)
+    assert (model["steps"], model["bytes"], model["late_rank"], model["late_s"]) == (12, 11, 1, 2)
     assert seen["incidents"] == [{"ago_s": 2.5, "text": "node 3 is disconnected"}], "must be listed once"
 
 
