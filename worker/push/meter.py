@@ -33,6 +33,8 @@ class StepMeter:
     def __init__(self) -> None:
         self.now_s: Callable[[], float] = time.monotonic
         self.device = ""
+        """The device that an adapter has named. It overrides `gradient_device`, because adapters push host copies."""
+        self.gradient_device = ""
         self.scalars = Scalars()
         self.source: StepMeter | None = None
         """The meter of another model through which the ranks exchange their gradients. Its times then count."""
@@ -160,7 +162,7 @@ class StepMeter:
         now_s = self.now_s()
         yield WorkerReport(
             host=_text(socket.gethostname()),
-            device=_text(self.device),
+            device=_text(self.device or self.gradient_device),
             restarts=restarts,
             step=step,
             since_push_s=None if pushed_s is None else now_s - pushed_s,

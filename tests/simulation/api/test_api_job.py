@@ -52,6 +52,7 @@ def test_the_parts_add_up_and_the_verdict_follows_the_slow_rank(cluster):
     assert (job.bottleneck.kind, job.bottleneck.rank, job.workers) == ("rank", 2, 3)
     assert [(row.rank, row.waited_s) for row in job.ranks] == [(2, pytest.approx(0.8, abs=0.02))]
     assert job.steps_per_s == pytest.approx(1.0, abs=0.02)
+    assert job.ranks[0].device == "cpu"
 
     train(cluster, models, 20, [1.0, 0.2, 0.2])
     assert job_of(cluster).bottleneck.rank == 0

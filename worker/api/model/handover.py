@@ -265,6 +265,7 @@ class Handover:
     def _end(self, rows: Sequence[Payloads] = ()) -> None:
         given, values = self._buffer_values
         absent = (self._positions(self._preparer.frozen) | self._positions(self._missing)) - given
+        self._engine.meter.gradient_device = self._preparer.device
         self._engine.meter.submit()
         self._control.submit(absent, values, rows)
         self._engine.hand_over(range(self._engine.layout.blocks))

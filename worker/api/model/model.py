@@ -14,7 +14,7 @@ from typing import Any, Literal, NamedTuple, overload
 
 from paramserver.model.spec import ModelSpec
 from paramserver.numerics.types import Codec, GradientCodec
-from paramserver.wire.job_reports import StepTimes
+from paramserver.wire.job_reports import StepTimes as StepTimes
 from paramserver.worker.api.model.gather import Gathered, Gathers
 from paramserver.worker.api.model.handle import Handle
 from paramserver.worker.api.model.handover import Handover

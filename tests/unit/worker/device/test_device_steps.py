@@ -78,6 +78,16 @@ def test_steps_are_bit_identical_to_the_host(kind: str, options: dict[str, Any],
 
 
 @pytest.mark.cupy
+@pytest.mark.parametrize("scenario", [accumulated, partial, tensor_by_tensor])
+def test_the_worker_reports_the_device_of_its_gradients(scenario: Scenario) -> None:
+    for kind, expected in ("cupy", "cuda:0"), ("numpy", "cpu"):
+        with device_of(kind) as device, client_of(FakeCluster()) as client:
+            scenario(device, model := model_of(client))
+            with model._steps.meter.reporting(model.step, 0) as report:
+                assert report.device == expected
+
+
+@pytest.mark.cupy
 @pytest.mark.softgpu
 @pytest.mark.parametrize("scenario", [accumulated, partial, tensor_by_tensor])
 def test_steps_make_no_pageable_copy(scenario: Scenario) -> None:
