@@ -96,12 +96,6 @@ def _deployed() -> float:
     return float(job["measure"](job["Case"](megabytes=4, rows=20_000))["step_ms"])
 
 
-def _small_step() -> float:
-    from benchmarks import small_step
-
-    return float(small_step.measure()["steps_ms"]["paramserver"][0])
-
-
 BENCHMARKS: dict[str, Callable[[], float]] = {
     "training": partial(_recipe, on_hosts=False),
     "run": _run,
@@ -109,7 +103,6 @@ BENCHMARKS: dict[str, Callable[[], float]] = {
     "slow-links": partial(_local_update, shared=False),
     "shared-hosts": partial(_local_update, shared=True),
     "recommender": _recommender,
-    "small-step": _small_step,
     "deployed": _deployed,
     "restart": _restart,
     "failover": partial(_stall, "kill_leader", 5, "kill_leader"),

@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import json
 import math
+import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -178,6 +179,7 @@ def main() -> int:
         if options.out:
             results.save({**result, "cases": cases}, options.out)
     results.write({**result, "cases": cases}, None)
+    print(table({**result, "cases": cases}), file=sys.stderr)
     return int(any("error" in one for one in cases.values()))
 
 

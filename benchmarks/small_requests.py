@@ -21,7 +21,6 @@ import numpy as np
 
 import paramserver
 from benchmarks.common import machine, results
-from benchmarks.common.markdown import grid, sourced
 from benchmarks.real_size import training
 
 Result = dict[str, Any]
@@ -63,17 +62,6 @@ def measure(count: int) -> Result:
         while not alongside.done():
             steps_s += train(1)
         return {"alone": alone, "alongside": alongside.result(), "large_step_s": round(fmean(steps_s), 2)}
-
-
-def table(result: Result) -> str:
-    def cell(times: Result) -> str:
-        return f"{times['mean_ms']:,} ({times['worst_ms']:,})"
-
-    rows = [
-        (label, result["count"], cell(result["alone"][name]), cell(result["alongside"][name]))
-        for name, label in REQUESTS.items()
-    ]
-    return sourced(grid(("Request", "Count", "Mean (worst) alone, ms", "Alongside the large job, ms"), rows), result)
 
 
 def main() -> None:

@@ -14,20 +14,14 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks import export, gallery, real_size, report, server_cpu, small_requests
+from benchmarks import export, gallery, report
 from benchmarks.clients import report as clients
-from benchmarks.commit import report as commit
 from benchmarks.common.results import stored
-from benchmarks.deployed import long_job
-from benchmarks.deployed import report as deployed
 from benchmarks.faults import report as faults
 from benchmarks.faults.peers import report as peers
-from benchmarks.headline.table import headline
-from benchmarks.network import report as network
-from benchmarks.push_pull import report as push_pull
-from benchmarks.run import report as run
-from benchmarks.tables import dlrm, size
-from benchmarks.unattended import report as unattended
+from benchmarks.headline import figures, table
+from benchmarks.network import sizing
+from benchmarks.steps import report as steps
 from paramserver.cli.entry import SECTIONS
 from tools import options_table, reference
 
@@ -55,31 +49,14 @@ def decisions() -> str:
 
 
 BLOCKS: dict[str, Callable[[], str]] = {
-    "headline": headline,
+    "headline": table.headline,
+    "standings": table.standings,
+    "steps": lambda: steps.table(*figures.step_results()),
+    "clients": lambda: clients.rates(stored("clients")),
+    "previous-release": table.previous_release,
     "failover": faults.failover,
     "peers": lambda: peers.page(stored("faults_peers"), stored("faults_ours")),
-    "real-size": lambda: real_size.table(stored("real_size")),
-    "server-cpu": lambda: server_cpu.table(stored("server_cpu"), step_times=False),
-    "server-cpu-large": lambda: server_cpu.table(stored("server_cpu_large")),
-    "plan-cpu": lambda: server_cpu.predictions(stored("server_cpu")),
-    "clients": clients.rates,
-    "clients-latency": clients.latencies,
-    "clients-other": lambda: clients.table(stored("clients_other")),
-    "clients-links": lambda: clients.table(stored("clients_links")),
-    "clients-servers": clients.more_servers,
-    "clients-overload": lambda: clients.table(stored("clients_overload")),
-    "plan-clients": clients.predictions,
-    "table-size": lambda: size.table(stored("table_size")),
-    "small-requests": lambda: small_requests.table(stored("small_requests")),
-    "commit": lambda: commit.table(stored("commit")),
-    "deployed": lambda: deployed.table(stored("deployed")),
-    "long-job": lambda: long_job.table(stored("long_job")),
-    "unattended": lambda: unattended.table(stored("unattended")),
-    "zone-loss": lambda: unattended.table(stored("zone_loss")),
-    "dlrm-prefetch": lambda: dlrm.steps_table(stored("dlrm-prefetch")),
-    "push-pull": lambda: push_pull.table(stored("push_pull-figures")),
-    **{f"network-{name}": lambda make=make: make(stored("network")) for name, make in network.BLOCKS.items()},
-    "run-large": lambda: run.large(stored("run")),
+    "network-servers": sizing.table,
     "codecs": lambda: report.codecs(stored("codecs")),
     "export": lambda: export.table(stored("export")),
     "gallery": gallery.page,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from typing import Any
 
 import numpy as np
@@ -12,8 +13,10 @@ import paramserver.torch
 from benchmarks.clients.workload import DIM, FIELD_ROWS, FIELDS, RATE, Operation
 
 HIDDEN = 256, 128
-LIMIT: dict[str, Any] = {"max_rows": FIELD_ROWS, "when_full": "drop"}
-"""A table has room for a quarter of the workload's keys."""
+LIMIT: dict[str, Any] = {"max_rows": FIELD_ROWS}
+"""A table has room for a quarter of the workload's keys, and drops the others."""
+if "when_full" in inspect.signature(paramserver.table).parameters:  # The previous release always drops them.
+    LIMIT["when_full"] = "drop"
 
 
 class DeepFM(torch.nn.Module):

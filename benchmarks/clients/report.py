@@ -7,16 +7,16 @@ from statistics import median
 from typing import Any, TypeAlias
 
 import paramserver
-from benchmarks.clients.workload import DIM, RATE, ROWS, VALUES, WORKLOADS, Point
-from benchmarks.common.markdown import grid, source, sourced
+from benchmarks.clients.workload import DIM, RATE, ROWS, VALUES, Point
+from benchmarks.common.markdown import grid, sourced
 from benchmarks.common.results import stored
 from paramserver.admin import sizing
 
 Bursts: TypeAlias = list[dict[str, float]]
 Points: TypeAlias = dict[str, dict[str, Bursts]]
 Result: TypeAlias = dict[str, Any]
-COMPARED = ("clients", "clients_threads")
-"""The stored results that include the other systems."""
+COMPARED = ("ours", "tls", "redis", "rpc")
+"""The systems that the manual shows."""
 LABELS = {
     "ours": "paramserver",
     "tls": "paramserver with TLS",
@@ -43,6 +43,7 @@ DETAILS = {
 }
 DISK_BYTES_PER_S = 2e9
 """The rate of an NVMe disk. The default of `plan` is a much slower disk than that of the measurements."""
+SERVERS = 3
 SERVER_CORES = 1.1
 """The servers' usual share of the benchmark's two cores. The clients use the rest."""
 
@@ -78,7 +79,7 @@ def _cpu_ratios(systems: dict[str, Bursts]) -> list[str]:
     return [f"{median(own):.2f} ({max(own):.2f})" for own in ratios]
 
 
-def _label(name: str) -> str:
+def label(name: str) -> str:
     workload, clients, keys, models = Point.parse(name)
     who = f"{clients:,} {'reader' if workload in READERS else 'worker'}{'s' * (clients > 1)}"
     what = DENSE_SIZES.get(workload) or f"{keys:,} key{'s' * (keys > 1)}"
@@ -99,7 +100,7 @@ def _row(bursts: Bursts) -> list[str]:
 def _details(points: Points) -> list[str]:
     head = ("Workload", "System", "Per second", "Median", "99%", "Worst", "Clients' CPU", "Servers' CPU", "Busiest")
     rows = [
-        ("" if position else _label(point), LABELS.get(name, name.removeprefix("ours, ")), *_row(bursts))
+        ("" if position else label(point), LABELS.get(name, name.removeprefix("ours, ")), *_row(bursts))
         for point, systems in points.items()
         for position, (name, bursts) in enumerate(systems.items())
     ]
@@ -111,40 +112,18 @@ def table(result: Result) -> str:
     return sourced(_details(result["points"]), result)
 
 
-def stored_points(*names: str) -> Points:
-    """Return the points of these stored results together."""
-    return {point: systems for name in names for point, systems in stored(name)["points"].items()}
-
-
-def _compared_points() -> Points:
-    """Return the points that the other systems ran too, ordered by workload, clients and keys."""
-    points = stored_points(*COMPARED)
-    order = list(WORKLOADS)
-    parsed = sorted(map(Point.parse, points), key=lambda point: (order.index(point.workload), *point[1:]))
-    return {point.name: points[point.name] for point in parsed}
-
-
-def rates() -> str:
-    """Return the operations per second, with a column per system."""
-    names = ("ours", "tls", "redis", "rpc")
+def rates(result: Result) -> str:
+    """Return the operations per second with a column per system, and paramserver's latency and CPU time."""
+    head = ("Workload", *(LABELS[name] for name in COMPARED), "Median", "99%", "Worst", "Clients' CPU", "Servers' CPU")
     rows = [
-        (_label(point), *(_short(_median(systems[name], "per_s")) if name in systems else None for name in names))
-        for point, systems in _compared_points().items()
+        (
+            label(point),
+            *(_short(_median(systems[name], "per_s")) if name in systems else None for name in COMPARED),
+            *_row(systems["ours"])[1:-1],
+        )
+        for point, systems in result["points"].items()
     ]
-    head = ("Workload", *(LABELS[name] for name in names))
-    return "\n\n".join(["\n".join(grid(head, rows)), *(source(stored(name)) for name in COMPARED)])
-
-
-def latencies() -> str:
-    """Return all figures of the workloads in `rates`."""
-    return "\n".join(_details(_compared_points()))
-
-
-def more_servers() -> str:
-    """Return the figures of larger clusters, after those that the other tables have for three servers."""
-    result, three = stored("clients_servers"), stored_points("clients", "clients_other")
-    points = {point: {"3 servers": three[point]["ours"], **own} for point, own in result["points"].items()}
-    return sourced(_details(points), result)
+    return sourced(grid(head, rows), result)
 
 
 def summary(result: Result) -> str:
@@ -159,43 +138,30 @@ def summary(result: Result) -> str:
         cells = [_short(_median(systems[name], "per_s")) if name in systems else "" for name in names]
         if compared:
             cells += _cpu_ratios(systems) if list(systems)[:2] == names[:2] else ["", ""]
-        rows.append((_label(point), *cells))
+        rows.append((label(point), *cells))
     return sourced(grid(head, rows), result)
 
 
-def _measured_rates() -> Iterator[tuple[Point, int, float]]:
-    """Yield each stored point with its number of servers and its operations per second."""
-    for name, systems in _compared_points().items():
-        yield Point.parse(name), 3, _median(systems["ours"], "per_s")
-    for name, systems in stored("clients_servers")["points"].items():
-        for servers in (6, 12):
-            yield Point.parse(name), servers, _median(systems[f"ours, {servers} servers"], "per_s")
+def predicted_and_measured() -> dict[Point, tuple[float, float]]:
+    """Return `plan`'s operations per second on `SERVER_CORES`, and those that the stored CPU times allow.
 
-
-def predicted_and_measured() -> dict[tuple[Point, int], tuple[float, float]]:
-    """Return `plan`'s and the stored operations per second, for the default reads and updates of 16 or more clients."""
+    `plan` predicts the default reads and updates of 16 or more clients.
+    """
     table = paramserver.table(DIM, paramserver.adagrad(RATE), max_rows=2 * ROWS)
     found = {}
-    for point, servers, measured in _measured_rates():
-        if point.clients >= 16 and point.models == 1 and point.workload in ("lookup", "rows", "dense"):
+    for name, systems in stored("clients")["points"].items():
+        point = Point.parse(name)
+        if point.clients >= 16 and point.workload in ("lookup", "rows", "dense"):
             model: dict[str, Any] = {"parameters": VALUES} if point.workload == "dense" else {"tables": (table,)}
-            ranks = 1 if point.only_reads else point.clients
             workload = sizing.Workload(
                 **model,
-                ranks=ranks,
+                ranks=1 if point.only_reads else point.clients,
                 keys=point.keys,
                 cores=SERVER_CORES,
-                servers_per_machine=servers,
+                servers_per_machine=SERVERS,
                 disk_bytes_per_s=DISK_BYTES_PER_S,
             )
-            plan = sizing.estimate(workload, servers, servers)
-            found[point, servers] = plan.lookups_per_s if point.only_reads else plan.async_updates_per_s, measured
+            plan = sizing.estimate(workload, SERVERS, SERVERS)
+            measured = 1e3 * SERVER_CORES / _median(systems["ours"], "servers_cpu_ms")
+            found[point] = plan.lookups_per_s if point.only_reads else plan.async_updates_per_s, measured
     return found
-
-
-def predictions() -> str:
-    rows = [
-        (_label(point.name), str(servers), _short(one), _short(other), f"{one / other:.2f}")
-        for (point, servers), (one, other) in predicted_and_measured().items()
-    ]
-    return "\n".join(grid(("Workload", "Servers", "Predicted per second", "Measured", "Ratio"), rows))

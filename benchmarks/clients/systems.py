@@ -95,9 +95,9 @@ class Ours(System):
         if self._with_torch:
             self.python = [python_with_torch()]
         self._cluster = cluster = OurCluster(self, self._settings)
-        address = cluster.start()
+        cluster.start()
         self.environment, self.server_pids = cluster.client_environment, cluster.pids
-        return address
+        return cluster.await_leaders()
 
     def terms(self) -> int:
         assert self._cluster is not None

@@ -9,6 +9,8 @@ from typing import Any
 from benchmarks.common.machine import PACKAGES
 from benchmarks.common.targets import number
 
+IDLE_CORES = 0.3
+
 
 def grid(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> list[str]:
     """Return the lines of a Markdown table."""
@@ -26,7 +28,13 @@ def source(result: dict[str, Any]) -> str:
     others = "".join(f", {name} {version}" for name, version in versions.items() if name not in ("python", *PACKAGES))
     command = re.sub(r" --out \S+", "", result["command"])
     measured = f"paramserver {versions['paramserver']}, {machine['cpu']}, {machine['cores']} cores"
-    return f"Source: `{command}` ({measured}{others})."
+    return f"Source: `{command}` ({measured}{others}).{disturbance([result])}"
+
+
+def disturbance(results: Iterable[dict[str, Any]]) -> str:
+    """Return a warning, after a space, if other programs used the machine while a result was measured."""
+    busy = max(result["machine"].get("busy_cores", 0) for result in results)
+    return f" **Other programs used {busy:.1f} of these cores, which distorts the times.**" if busy > IDLE_CORES else ""
 
 
 def sourced(lines: Iterable[str], result: dict[str, Any]) -> str:

@@ -59,14 +59,17 @@ class OurCluster:
     def pids(self) -> list[int]:
         return [server.pid for server in self._cluster.servers.values()]
 
-    def start(self) -> str:
-        """Start the servers, wait until each of them leads a data group, and return their addresses."""
+    def start(self) -> None:
         cluster, settings = self._cluster, self._settings
         cluster.start()
         for node in cluster.servers if settings.link_mbit else ():
             cluster.links.from_(node).rate_limit(settings.link_mbit * 1e6 / 8)
-        self._owner.wait(lambda: len(self._leading_nodes()) == settings.servers, "data group's leader on every server")
-        return cluster.endpoints
+
+    def await_leaders(self) -> str:
+        """Wait until each server leads a data group, and return the servers' addresses."""
+        servers = self._settings.servers
+        self._owner.wait(lambda: len(self._leading_nodes()) == servers, "data group's leader on every server")
+        return self._cluster.endpoints
 
     def terms(self) -> int:
         """Return a number that grows with each election."""

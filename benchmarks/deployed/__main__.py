@@ -2,7 +2,7 @@
 
     python -m benchmarks.deployed --out benchmarks/results/deployed.json
 
-It takes about five minutes. docs/benchmarks/deployed.md has the method.
+It takes about five minutes. benchmarks/README.md has the method.
 """
 
 from __future__ import annotations

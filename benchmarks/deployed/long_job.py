@@ -2,7 +2,7 @@
 
     python -m benchmarks.deployed.long_job --out benchmarks/results/long_job.json
 
-It takes 30 minutes. docs/benchmarks/deployed.md has the method.
+It takes 30 minutes. benchmarks/README.md has the method.
 """
 
 from __future__ import annotations
@@ -89,7 +89,9 @@ def main() -> None:
         "versions": machine.versions(),
     }
     series = measure(case, options.minutes, options.intervals, options.pause_s, options.model_pause_s)
-    results.write(found | {"workload": case._asdict() | {"dead": DEAD}, "series": series}, options.out)
+    result = found | {"workload": case._asdict() | {"dead": DEAD}, "series": series}
+    results.write(result, options.out)
+    print(table(result))
 
 
 if __name__ == "__main__":

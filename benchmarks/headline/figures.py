@@ -1,33 +1,39 @@
-"""Reads the headline's figures from the stored results, so that the README's table and its picture agree."""
+"""Reads the headline's figures from the stored results, so that its tables and its chart agree."""
 
 from __future__ import annotations
 
 from statistics import median
 
-from benchmarks.clients import report as clients
 from benchmarks.common.results import stored
 from benchmarks.faults.peers import report as drills
 from benchmarks.faults.peers.system import KILL_SERVER
+from benchmarks.steps import report as steps
 
-RESULTS = ("clients", "clients_threads", "push_pull-figures", "faults_ours", "faults_peers")
-
-
-def per_second(point: str) -> dict[str, float]:
-    """Return each system's median rate at a point of `benchmarks.clients`."""
-    systems = clients.stored_points("clients", "clients_threads")[point]
-    return {name: median(turn["per_s"] for turn in turns) for name, turns in systems.items()}
+RESULTS = ("steps", "clients", "faults_ours", "faults_peers")
+SIZES = ("dense:2:64", "dense:2:1024", "dense:2:65536")
+"""The small, the medium and the large step."""
+SYSTEMS = {"ours": "paramserver", "rpc": "torch RPC", "gloo": "gloo", "redis": "Redis"}
 
 
-def dense_mb_per_s() -> dict[str, float]:
-    """Return each system's dense throughput. torch RPC counts with the better of its two allocator settings."""
-    rows = stored("push_pull-figures")["rows"]
-    rates = {row["system"]: row["mb_per_s"] for row in rows if row["system"] != "paramserver" or row["replicas"] == 3}
-    rates["torch-rpc"] = max(rates["torch-rpc"], rates.pop("torch-rpc-plain"))
-    return rates
+def step_results() -> list[steps.Result]:
+    return [stored("steps"), stored("steps_other")]
 
 
-def dense_workload() -> str:
-    return "{workers} workers push and pull {model_mb} MiB".format(**stored("push_pull-figures")["rows"][0])
+def step_ms() -> dict[str, dict[str, float]]:
+    """Return each system's median step time, for each point of `benchmarks.steps`."""
+    return _medians(steps.points_of(*step_results()), "step_ms")
+
+
+def per_second() -> dict[str, dict[str, float]]:
+    """Return each system's median rate, for each point of `benchmarks.clients`."""
+    return _medians(stored("clients")["points"], "per_s")
+
+
+def _medians(points: steps.Points, key: str) -> dict[str, dict[str, float]]:
+    return {
+        point: {name: median(turn[key] for turn in turns) for name, turns in systems.items()}
+        for point, systems in points.items()
+    }
 
 
 def stalls_ms(fault: str = KILL_SERVER) -> dict[str, float]:
@@ -43,6 +49,7 @@ def stalls_ms(fault: str = KILL_SERVER) -> dict[str, float]:
 def build() -> str:
     """Return the releases and the machines that were measured. After a complete run, there is one of each."""
     results = [stored(name) for name in RESULTS]
-    releases = dict.fromkeys(result["versions"]["paramserver"] for result in results)
+    ours = [stored(name) for name in RESULTS if name != "faults_peers"]  # That run executes no paramserver code.
+    releases = dict.fromkeys(result["versions"]["paramserver"] for result in ours)
     machines = dict.fromkeys("{cores} cores of an {cpu}".format(**result["machine"]) for result in results)
     return f"paramserver {' and '.join(releases)}, with all processes on {' or '.join(machines)}"

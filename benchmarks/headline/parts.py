@@ -1,4 +1,4 @@
-"""The measurements behind the pages on lookups, pushes and failover. No two of them share a workload and a system."""
+"""The measurements behind docs/benchmarks.md. No two of them share a workload and a system."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -18,9 +19,21 @@ from benchmarks.peers.pysyncobj import PySyncObj
 from benchmarks.peers.ray import Ray
 from benchmarks.peers.redis import Redis
 from benchmarks.peers.torch_rpc import TorchRpc
+from benchmarks.push_pull.trees import machine_busy_s
+from benchmarks.steps.points import OTHER_POINTS, USUAL_POINTS
 
 OUTPUT = Path("build/headline")
 """Where the benchmarks write. The path is relative, because a result records its command."""
+PREVIOUS = "47fa3cdd"
+"""The commit of the previous release."""
+LOAD_SAMPLE_S = 0.5
+
+
+def _busy_cores() -> float:
+    """Return the number of cores that the machine's programs use now."""
+    before_s = machine_busy_s()
+    time.sleep(LOAD_SAMPLE_S)
+    return (machine_busy_s() - before_s) / LOAD_SAMPLE_S
 
 
 class PartFailed(Exception):
@@ -53,6 +66,7 @@ class Part:
         shutil.rmtree(ROOT / OUTPUT, ignore_errors=True)
         out = OUTPUT / self.result
         command = [sys.executable, "-m", *self.command.split(), *flags, "--out", str(out)]
+        busy_before = _busy_cores()
         status = subprocess.run(command, cwd=ROOT, stdout=subprocess.DEVNULL, check=False).returncode
         written = ROOT / out / self.file
         if not written.exists():
@@ -60,59 +74,30 @@ class Part:
         result = json.loads(written.read_text())
         if result.get("missing") or result.get("incomplete"):
             raise PartFailed(f"its result is incomplete, and was not stored: {result.get('missing', 'interrupted')}")
-        shutil.copyfile(written, ROOT / f"benchmarks/results/{self.result}.json")
+        result["machine"]["busy_cores"] = round((busy_before + _busy_cores()) / 2, 1)
+        (ROOT / f"benchmarks/results/{self.result}.json").write_text(json.dumps(result) + "\n")
         if status:
             raise PartFailed(f"it exited with {status}; its result was stored")
 
 
 _PARTS = (
+    Part("steps", "steps", f"benchmarks.steps {PREVIOUS} rpc gloo --points {USUAL_POINTS}", (TorchRpc, Gloo)),
     Part(
         "clients",
         "clients",
-        "benchmarks.clients ours tls redis rpc --seconds 0.8 --points lookup:1:100 lookup:16:1 lookup:16:100 "
-        "lookup:16:1000 rows:1:100 rows:16:100 rows:64:100 rows:16:1000 dense:64",
+        f"benchmarks.clients ours {PREVIOUS} tls redis rpc --seconds 0.5 --points lookup:16:1 "
+        "lookup:16:100 lookup:16:1000 lookup:256:100 rows:1:100 rows:16:100 rows:64:100 dense:64 recommender:2:1024",
         (Redis, TorchRpc),
-    ),
-    Part(
-        "threads",
-        "clients_threads",
-        "benchmarks.clients ours tls redis rpc --turns 3 --seconds 1.5 --points lookup:256:100 rows:256:100",
-        (Redis, TorchRpc),
-    ),
-    Part(
-        "dense",
-        "push_pull-figures",
-        "benchmarks.push_pull --workers 2 --peers floor,torch-rpc,gloo,redis,ray --rounds 3 --seconds 2",
-        (TorchRpc, Gloo, Redis, Ray),
     ),
     Part("failover", "faults_ours", "paramserver chaos run --plan benchmarks/faults/plan.json", file="chaos.json"),
+    Part(
+        "other-steps", "steps_other", f"benchmarks.steps {PREVIOUS} rpc gloo --points {OTHER_POINTS}", (TorchRpc, Gloo)
+    ),
     Part(
         "failover-peers",
         "faults_peers",
         "benchmarks.faults.peers --faults kill_server --repetitions 3",
         (TorchRpc, Ray, PySyncObj, Etcd, Redis),
-    ),
-    Part(
-        "other-clients",
-        "clients_other",
-        "benchmarks.clients ours --turns 3 --seconds 0.8 --points bounded:16 mixed:16 fields:16:32 grpc:16 "
-        "lookup:64:100:4 rows:64:100:4 large:4 placed:16 click:16:32 blocks:2 deepfm:2:256 recommender:2:1024",
-    ),
-    Part(
-        "servers",
-        "clients_servers",
-        "benchmarks.clients ours --servers 6 12 --turns 3 --seconds 0.8 --points lookup:16:100 lookup:64:100:4 "
-        "rows:16:100 rows:64:100:4",
-    ),
-    Part(
-        "links",
-        "clients_links",
-        "benchmarks.clients ours --link-mbit 100 --turns 3 --seconds 1 --points rows:2:100 rows:2:1000 rows:2:10000",
-    ),
-    Part(
-        "overload",
-        "clients_overload",
-        "benchmarks.clients ours --election-timeout-ms 300 --turns 3 --seconds 4 --points lookup:1000:100",
     ),
 )
 PARTS = {part.name: part for part in _PARTS}

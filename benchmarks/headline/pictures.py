@@ -1,4 +1,4 @@
-"""Draws the README's chart, and the screenshot of the chaos report, from the stored results."""
+"""Draws the chart of the benchmarks, and the screenshot of the chaos report, from the stored results."""
 
 from __future__ import annotations
 
@@ -14,23 +14,18 @@ from matplotlib.figure import Figure
 from matplotlib.image import imread
 from matplotlib.layout_engine import ConstrainedLayoutEngine
 
+from benchmarks.common.markdown import disturbance
 from benchmarks.common.results import ROOT, stored
 from benchmarks.faults.peers.system import PAUSE_SERVER
 from benchmarks.headline import figures
 from benchmarks.peers import isolation
 from benchmarks.peers.environment import Unavailable
+from benchmarks.steps import report as steps
 from paramserver.lab.chaos.report.write import write
 from paramserver.lab.chaos.result import from_json
 
 OURS, OTHER = "#1f6fb2", "#9aa3ab"
-CLIENTS = {"ours": "paramserver", "tls": "paramserver with TLS", "redis": "Redis", "rpc": "torch RPC"}
-DENSE = {
-    "paramserver": "paramserver",
-    "redis": "Redis",
-    "torch-rpc": "torch RPC",
-    "gloo": "All-reduce (gloo)",
-    "ray": "Ray (shared memory)",
-}
+LABELS = figures.SYSTEMS | {"gloo": "All-reduce (gloo)"}
 FAILOVER = {
     "paramserver": "paramserver",
     "frozen": "paramserver, frozen server",
@@ -47,7 +42,7 @@ def _bars(axes: Axes, values: Mapping[str, float], labels: Mapping[str, str], ti
     shown = {label: values[name] for name, label in labels.items() if name in values}
     colors = [OURS if label.startswith("paramserver") else OTHER for label in shown]
     bars = axes.barh(list(shown), list(shown.values()), color=colors, height=0.7)
-    axes.bar_label(bars, fmt="{:,.0f}", padding=3)
+    axes.bar_label(bars, fmt=steps.rounded, padding=3)
     axes.invert_yaxis()
     axes.margins(x=0.2)
     axes.set_xticks([])
@@ -58,16 +53,17 @@ def _bars(axes: Axes, values: Mapping[str, float], labels: Mapping[str, str], ti
 
 
 def overview() -> Figure:
-    """Return the chart of readers, workers, dense steps and failover."""
-    figure = Figure(figsize=(11, 6), dpi=120, layout=ConstrainedLayoutEngine(h_pad=0.1, w_pad=0.1, hspace=0.06))
-    figure.suptitle(figures.build(), wrap=True)
-    (readers, workers), (dense, failover) = figure.subplots(2, 2, height_ratios=(4, 6))
-    lookups, updates = figures.per_second("lookup:16:100"), figures.per_second("rows:16:100")
-    _bars(readers, lookups, CLIENTS, "16 readers look up 100 rows each", "Lookups per second (higher is better)")
-    _bars(workers, updates, CLIENTS, "16 workers update 100 rows each", "Updates per second (higher is better)")
-    _bars(dense, figures.dense_mb_per_s(), DENSE, figures.dense_workload(), "MB per second (higher is better)")
+    """Return the chart of synchronous steps, readers, asynchronous workers and failover."""
+    figure = Figure(figsize=(13, 5.5), dpi=110, layout=ConstrainedLayoutEngine(h_pad=0.1, w_pad=0.1, hspace=0.06))
+    figure.suptitle(f"{figures.build()}.{disturbance(map(stored, figures.RESULTS)).replace('*', '')}", wrap=True)
+    sizes, (readers, workers, failover) = figure.subplots(2, 3, height_ratios=(4, 6))
+    step_ms, rates = figures.step_ms(), figures.per_second()
+    for axes, point in zip(sizes, figures.SIZES, strict=True):
+        _bars(axes, step_ms[point], LABELS, f"A step of {steps.label(point)}", "Milliseconds (lower is better)")
+    _bars(readers, rates["lookup:16:100"], LABELS, "16 readers, 100 rows each", "Lookups per second (higher is better)")
+    _bars(workers, rates["rows:16:100"], LABELS, "16 workers, 100 rows each", "Updates per second (higher is better)")
     stalls = figures.stalls_ms() | {"frozen": figures.stalls_ms(PAUSE_SERVER)["paramserver"]}
-    _bars(failover, stalls, FAILOVER, "A server is killed", "Stall in milliseconds (lower is better)")
+    _bars(failover, stalls, FAILOVER, "A server is killed", "Stall in ms (lower is better)")
     return figure
 
 

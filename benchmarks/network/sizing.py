@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from benchmarks.common.markdown import grid
+
 HEADERS = 1.07
 """The overhead of packet headers: the time of a paced TCP transfer divided by the time of its payload alone."""
 
@@ -28,3 +30,13 @@ def servers_to_match_ring(workers: int, blocks_per_server: int) -> int | None:
     """The fewest servers with which a step is faster than ring all-reduce. None if no number suffices."""
     ring = HEADERS * ring_limit(workers)
     return next((s for s in range(3, workers + 3) if expected(workers, s, blocks_per_server * s) < ring), None)
+
+
+def table() -> str:
+    """Return the manual's table of servers per number of workers."""
+    workers = (2, 4, 8, 16, 32, 64)
+    rows = [
+        ("Servers to beat all-reduce", *(servers_to_match_ring(count, 16) for count in workers)),
+        ("Servers beyond which little is gained", *(count + 2 for count in workers)),
+    ]
+    return "\n".join(grid(("Workers", *map(str, workers)), rows))

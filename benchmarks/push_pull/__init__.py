@@ -1,1 +1,1 @@
-"""The benchmark of push and pull throughput, compared with other systems. See docs/benchmarks/push-pull.md."""
+"""The benchmark of push and pull throughput, compared with other systems. See benchmarks/README.md."""

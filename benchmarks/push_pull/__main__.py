@@ -2,7 +2,7 @@
 
     python -m benchmarks.push_pull --model-mb 64 --workers 2,4 --peers floor,torch-rpc,gloo,redis,ray --out FILE
 
-docs/benchmarks/push-pull.md describes the method. The suite `figures` compares paramserver with other systems, `tls`
+benchmarks/README.md describes the method. The suite `figures` compares paramserver with other systems, `tls`
 measures the cost of encryption, and `stalls` measures event loop lag and failovers under full load. `--quick` only
 checks that a suite works. The result names any peer that is not installed. To install all of them, run:
 
@@ -14,12 +14,13 @@ from __future__ import annotations
 
 import argparse
 import math
+import sys
 import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from benchmarks.common import machine, results
-from benchmarks.push_pull import disk
+from benchmarks.push_pull import disk, report
 from benchmarks.push_pull.comparing import Found
 from benchmarks.push_pull.peers.known import PEERS
 from benchmarks.push_pull.profiling import profiled
@@ -141,7 +142,10 @@ def names(known: Sequence[str]) -> Callable[[str], list[str]]:
 
 def main() -> None:
     options = parsed()
-    results.write(run(options), options.out)
+    result = run(options)
+    results.write(result, options.out)
+    if options.suite == "figures":
+        print(report.table(result), file=sys.stderr)
 
 
 if __name__ == "__main__":

@@ -26,8 +26,6 @@ class OurOptions:
     transport: str = "auto"
     tls: bool = False
     server_flags: tuple[str, ...] = ()
-    server_source: Path | None = None
-    """An exported commit from which the servers run, instead of this source tree."""
 
     @property
     def variant(self) -> str:
@@ -61,8 +59,6 @@ class Ours(System):
 
     def start(self) -> None:
         environment = dict(self.tree.environment)
-        if self.options.server_source is not None:
-            environment |= {"PYTHONPATH": str(self.options.server_source), "PYTHONSAFEPATH": "1"}
         client_tls: dict[str, str] = {}
         if self.options.tls:
             secured.create(self.certificates)

@@ -1,1 +1,1 @@
-"""Measures `paramserver.torch.Run`. See docs/benchmarks/run.md."""
+"""Measures `paramserver.torch.Run`. See benchmarks/README.md."""

@@ -1,4 +1,4 @@
-"""Compare a DDP job that uses Run with the same job and its own checkpoints. See docs/benchmarks/run.md."""
+"""Compare a DDP job that uses Run with the same job and its own checkpoints. See benchmarks/README.md."""
 
 from __future__ import annotations
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import signal
 import subprocess
 import sys
 import tempfile
@@ -23,14 +24,11 @@ from benchmarks.common import results
 from benchmarks.common.machine import command, machine, versions
 from benchmarks.peers.environment import Unavailable
 from benchmarks.steps import report
-from benchmarks.steps.points import WORKLOADS, Point
+from benchmarks.steps.points import OTHER_POINTS, USUAL_POINTS, WORKLOADS, Point
 from benchmarks.steps.systems import PEERS, Ours, System
 
 POINTS = "dense:2:64 dense:2:1024 dense:2:16384"
-ALL_POINTS = (
-    "dense:1:4 dense:2:64 dense:8:64 dense:32:64 dense:2:256 dense:2:1024 dense:8:1024 dense:2:4096 dense:2:8192 "
-    "dense:2:16384 dense:8:16384 dense:2:65536 dense:2:262144 tls:2:1024 grpc:2:1024 clipped:2 quickstart:2"
-)
+ALL_POINTS = f"{USUAL_POINTS} {OTHER_POINTS}"
 
 
 def _points(text: str) -> list[Point]:
@@ -46,7 +44,7 @@ def _parser() -> argparse.ArgumentParser:
     form = "WORKLOAD:WORKERS[:KIB]"
     parser.add_argument("--points", nargs="+", type=_points, default=[_points(POINTS)], metavar=form, help="or all")
     parser.add_argument("--turns", type=int, default=5, help="turns per system and point [5]")
-    parser.add_argument("--seconds", type=float, default=0.5, help="the length of a turn, at least four steps [0.5]")
+    parser.add_argument("--seconds", type=float, default=0.5, help="the length of a turn, at least three steps [0.5]")
     parser.add_argument("--out", help="also write the result to this file, after each point")
     return parser
 
@@ -58,9 +56,9 @@ def _systems(point: Point, sources: Mapping[str, Path], peers: list[str]) -> Ite
 
 def _measure(wanted: Iterator[System], turns: int, seconds: float) -> dict[str, report.Turns]:
     with contextlib.ExitStack() as stack:
-        systems = []
-        for system in wanted:
-            systems.append(stack.enter_context(system))
+        systems = [stack.enter_context(system) for system in wanted]
+        for system in reversed(systems):
+            system.start_workers()
             with system.tree.thawed():
                 system.warm_up(seconds)
         figures: dict[str, report.Turns] = {system.name: [] for system in systems}
@@ -90,9 +88,14 @@ def main() -> None:
             print(point.name, file=sys.stderr, flush=True)
             result["points"][point.name] = _measure(_systems(point, sources, peers), options.turns, options.seconds)
             if options.out:
-                results.save(result, options.out)
-    print(report.table(result), *(report.comparison(result, commit) for commit in commits), sep="\n\n")
+                results.save(result | {"incomplete": True}, options.out)
+    if options.out:
+        results.save(result, options.out)
+    print(report.table(result))
+    for commit in commits:
+        print(f"\nRatios to {commit}:\n\n{report.ratios(report.ratio_rows(result['points'], commit))}")
 
 
 if __name__ == "__main__":
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # This removes the servers and their directories.
     main()

@@ -15,16 +15,19 @@ from benchmarks.peers.launcher import Launcher
 from benchmarks.peers.processes import Processes
 from benchmarks.steps.points import QUICKSTART_STEPS, Point
 
-WAKING_STEPS, STEPS_MIN = 2, 4
+STEPS_MIN = 3
+WAKING_SHARE = 0.2
+"""A system was paused before its turn, so untimed steps come first, for this share of the turn."""
 
 
 class System(Processes, ABC):
     """The servers of one system, and one process per worker."""
 
     kind = ""
+    needs_malloc_settings = False
 
     def __init__(self, name: str, point: Point) -> None:
-        super().__init__(malloc=False)
+        super().__init__(malloc=self.needs_malloc_settings)
         self.name, self.point = name, point
         self.python: Sequence[str] = (sys.executable,)
         self.environment: dict[str, str] = {}
@@ -34,11 +37,11 @@ class System(Processes, ABC):
         self._step_s = 1.0
 
     @abstractmethod
-    def start_servers(self) -> str:
-        """Start the servers, and return the address for the workers."""
+    def servers(self) -> str:
+        """Start the servers unless `start` did, and return the address for the workers when they can connect."""
 
-    def start(self) -> None:
-        address = self.start_servers()
+    def start_workers(self) -> None:
+        address = self.servers()
         program = [*self.python, "-m", "benchmarks.steps.worker", self.kind, address, self.point.name]
         commands = [[*program, rank] for rank in range(self.point.workers)]
         self._workers.start(commands, self.tree.environment | self.environment, self.folder)
@@ -50,8 +53,9 @@ class System(Processes, ABC):
     def warm_up(self, seconds: float) -> None:
         """Run untimed steps, which also tell how many steps a turn needs."""
         if self.point.workload != "quickstart":
-            self.turn(0)
-            self.turn(seconds)
+            self._workers.ask(1)
+            self._timed(STEPS_MIN - 1)
+            self._timed(max(1, round(seconds / self._step_s)))
 
     def turn(self, seconds: float) -> dict[str, float]:
         """Take steps for about this long, and return the means per step. CPU times are sums over the processes."""
@@ -59,8 +63,9 @@ class System(Processes, ABC):
             figures = self._timed(QUICKSTART_STEPS)
             del figures["workers_cpu_ms"]  # The workers are child processes, which have exited.
             return figures
-        self._workers.ask(WAKING_STEPS)
-        return self._timed(max(STEPS_MIN, round(seconds / self._step_s)))
+        steps = max(STEPS_MIN, round(seconds / self._step_s))
+        self._workers.ask(round(WAKING_SHARE * seconds / self._step_s))
+        return self._timed(steps)
 
     def _timed(self, steps: int) -> dict[str, float]:
         servers, workers = cpu_ms(self.server_pids), cpu_ms(self._workers.pids)
@@ -84,13 +89,17 @@ class Ours(System):
         super().__init__(name, point)
         self._settings = Settings(tls=point.workload == "tls", servers_tree=source, clients_tree=source)
 
-    def start_servers(self) -> str:
+    def start(self) -> None:
+        """The first elections take seconds, during which the other systems can start."""
         if self.point.workload == "clipped":
             self.python = [python_with_torch()]
         self._cluster = cluster = OurCluster(self, self._settings)
-        address = cluster.start()
+        cluster.start()
         self.environment, self.server_pids = cluster.client_environment, cluster.pids
-        return address
+
+    def servers(self) -> str:
+        assert self._cluster is not None
+        return self._cluster.await_leaders()
 
     def close(self) -> None:
         if self._cluster is not None:
@@ -99,7 +108,10 @@ class Ours(System):
 
 
 class Peer(System):
+    """Another system. It gets the malloc settings that paramserver applies to itself (F3 equal-terms)."""
+
     launcher: type[Launcher]
+    needs_malloc_settings = True
     workers_min = 1
 
     @classmethod
@@ -110,7 +122,7 @@ class Peer(System):
 class TorchRpc(Peer):
     kind, launcher = "rpc", torch_rpc.TorchRpc
 
-    def start_servers(self) -> str:
+    def servers(self) -> str:
         point, self.python = self.point, self.launcher.python()
         serves = "benchmarks.steps.torch_rpc_server:Server"
         launched = torch_rpc.TorchRpc(self, point.workers, serves=serves, arguments=(point.values, point.workers))
@@ -122,7 +134,7 @@ class Gloo(Peer):
     kind, launcher = "gloo", gloo.Gloo
     workers_min = 2
 
-    def start_servers(self) -> str:
+    def servers(self) -> str:
         self.python, self.environment = self.launcher.python(), {"GLOO_SOCKET_IFNAME": "lo"}
         return self.launcher(self, self.point.workers).address
 

@@ -92,13 +92,13 @@ def _gloo(address: str, point: Point, rank: int) -> Steps:
 
     torch.distributed.init_process_group("gloo", init_method=address, rank=rank, world_size=point.workers)
     weights, gradient, bucket = torch.zeros(point.values), torch.ones(point.values), torch.empty(point.values)
-    optimizer = torch.optim.SGD([weights], RATE, MOMENTUM)
+    velocity = torch.zeros(point.values)
 
     def step() -> Any:
+        """These are the operations of `torch.optim.SGD`, whose imports would double the start of each worker."""
         torch.distributed.all_reduce(bucket.copy_(gradient))
-        weights.grad = bucket.div_(point.workers)
-        optimizer.step()
-        return weights
+        velocity.mul_(MOMENTUM).add_(bucket.div_(point.workers))
+        return weights.add_(velocity, alpha=-RATE)
 
     return _checked(step)
 

@@ -2,7 +2,7 @@
 
     .venv-torch/bin/python -m benchmarks.tables.dlrm --out dlrm.json
 
-docs/benchmarks/tables.md has the method.
+benchmarks/README.md has the method.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from benchmarks.common import machine, markdown, results
+from benchmarks.common import machine, results
 from paramserver.processes.child import Child
 
 SYSTEMS = {
@@ -33,7 +33,6 @@ SYSTEMS = {
     "any_key": "The collection with `any_key=True`",
     "modules": "One `EmbeddingBag` per table",
 }
-PEERS = {"ddp": "DDP", "torchrec": "TorchRec"}
 SIZES = {
     "26": (2048, tuple(SYSTEMS)),
     "40": (1024, ("torchrec", "prefetch")),
@@ -74,26 +73,6 @@ def step_ms(system: str, tables: str) -> float:
     with started(system, int(tables), SIZES[tables][0], WARM_UP + STEPS) as job:
         job.wait(600)
         return round(1e3 * median(b["time"] - a["time"] for a, b in pairwise(records(job)[WARM_UP - 1 :])), 1)
-
-
-def speed(steps: dict[str, list[float]], system: str, peer: str) -> float | None:
-    """Return the median of the ratios within a turn."""
-    if peer == system or peer not in steps:
-        return None
-    return round(median(other / own for own, other in zip(steps[system], steps[peer], strict=True)), 2)
-
-
-def steps_table(result: dict[str, Any]) -> str:
-    measured = {tables: result[tables] for tables in SIZES if tables in result}
-    peers = [peer for peer in PEERS if any(peer in steps for steps in measured.values())]
-    rows = [
-        [tables, SYSTEMS[name], f"{median(own):.0f} ({min(own):.0f} to {max(own):.0f})", len(own)]
-        + [speed(steps, name, peer) for peer in peers]
-        for tables, steps in measured.items()
-        for name, own in steps.items()
-    ]
-    head = ("Tables", "System", "Step, ms", "Runs", *(f"Speed / {PEERS[peer]}" for peer in peers))
-    return markdown.sourced(markdown.grid(head, rows), result)
 
 
 def main() -> None:

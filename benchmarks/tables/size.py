@@ -2,7 +2,7 @@
 
     python -m benchmarks.tables.size --out table_size.json
 
-docs/benchmarks/tables.md has the method. It takes about five minutes, and needs 8 GB of memory and 30 GB of disk space.
+benchmarks/README.md has the method. It takes about five minutes, and needs 8 GB of memory and 30 GB of disk space.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 import paramserver
-from benchmarks.common import machine, markdown, results
+from benchmarks.common import machine, results
 from benchmarks.push_pull.trees import peak_bytes
 from paramserver.admin import status
 from paramserver.lab.cluster import Cluster, ServerOptions
@@ -28,17 +28,6 @@ ROWS = (1_000_000, 10_000_000)
 VICTIM, TIMEOUT_S = 3, 900
 CHECK_STEPS, STEPS_MAX = 50, 5000
 FLAGS = ("--groups", "12")
-FIGURES = {
-    "fill_s": "Filling the table, s",
-    "steps": "Steps, until every replica has written a snapshot",
-    "median_step_ms": "Median step, ms",
-    "longest_step_ms": "Longest step, ms",
-    "peak_mb": "Peak memory of a server, MB",
-    "restart_s": "Restart of a killed server, s",
-    "rebuild_s": "Rebuild of a wiped server, s",
-    "backup_s": "Backup, s",
-    "backup_mb": "Size of the backup, MB",
-}
 
 
 @contextlib.contextmanager
@@ -116,13 +105,6 @@ def measure(rows: int) -> Result:
             succeed(cluster, "backup", "create", str(backup := cluster.folder / "backup"))
         found["backup_mb"] = round(sum(one.stat().st_size for one in backup.rglob("*") if one.is_file()) / 1e6)
     return found
-
-
-def table(result: Result) -> str:
-    small, large = result["tables"]
-    rows = [(label, small[key], large[key], round(large[key] / small[key], 1)) for key, label in FIGURES.items()]
-    head = ("", f"{small['rows']:,} rows", f"{large['rows']:,} rows", "Ratio")
-    return markdown.sourced(markdown.grid(head, rows), result)
 
 
 def main() -> None:

@@ -3,5 +3,5 @@
 - `fleet` runs the machines, and `dns` the name server that lists them.
 - `job` runs the workers, each of which is a process of `worker`.
 - `scenarios` plans the faults, and `redundancy` decides when the cluster has recovered from one.
-- `report` summarizes a run, and formats it for the manual.
+- `report` summarizes a run.
 """

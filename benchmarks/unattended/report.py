@@ -1,4 +1,4 @@
-"""Summarizes a run, and formats stored results for `python -m tools.tables write`."""
+"""Summarizes a run."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from itertools import pairwise
 from statistics import median
 from typing import Any, TypeAlias
 
-from benchmarks.common.markdown import grid, sourced
 from benchmarks.unattended.scenarios import DESCRIPTIONS
 
 Result: TypeAlias = dict[str, Any]
@@ -32,22 +31,3 @@ def times_to_redundancy(faults: Sequence[Result]) -> Result:
     healed = [one for one in faults if one["redundant_after_s"] is not None]
     times_s = {kind: [one["redundant_after_s"] for one in healed if one["kind"] == kind] for kind in DESCRIPTIONS}
     return {kind: spread(found) for kind, found in times_s.items() if found}
-
-
-def table(result: Result) -> str:
-    def longest_step(kind: str, *, with_kill: bool) -> float | None:
-        faults = [one for one in result["faults"] if one["kind"] == kind and (one["worker"] is not None) == with_kill]
-        return max((one["longest_step_s"] for one in faults), default=None)
-
-    head = ["Fault", "Count", "Time to full redundancy, s", "Worst", "Longest step, s"]
-    kills = sum(one["worker"] is not None for one in result["faults"])
-    rows = []
-    for kind, times_s in result["time_to_redundancy_s"].items():
-        rows.append([DESCRIPTIONS[kind], *times_s.values(), longest_step(kind, with_kill=False)])
-        rows[-1] += [longest_step(kind, with_kill=True)] if kills else []
-    summary = (
-        f"The job ran {result['steps']} steps, and lost {result['machines_lost']} machines"
-        f"{f' and {kills} worker processes' if kills else ''}. A step took {result['calm_step_s']['median']:.1f} s "
-        f"before the first fault. The faults cost {result['lost_share']:.0%} of the training time."
-    )
-    return sourced([*grid(head + ["With a killed worker"] * bool(kills), rows), "", summary], result)

@@ -1,6 +1,6 @@
 """Estimates how many lookups and asynchronous updates per second a cluster serves (docs/operate/sizing.md).
 
-The costs are the servers' CPU time with many clients, as measured on an AMD EPYC (docs/benchmarks/clients.md).
+The costs are the servers' CPU time with many clients, as measured on an AMD EPYC (docs/benchmarks.md).
 """
 
 from __future__ import annotations

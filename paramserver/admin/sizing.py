@@ -27,7 +27,7 @@ AMPLE_BYTES = 1 << 60
 
 
 class Cost(NamedTuple):
-    """What a server spends on one kind of data, as measured on a 2 GHz Xeon (docs/benchmarks/server-cpu.md)."""
+    """What a server spends on one kind of data, from the time for which it held the GIL on a 2 GHz Xeon."""
 
     bytes_per_s: float
     """The most that one process receives from workers and leaders, because Python runs one thread at a time."""

@@ -56,7 +56,14 @@ def test_each_buffer_option_lowers_its_term_and_is_validated(option: str, term: 
 def test_stream_count_affects_only_the_streams_term() -> None:
     few, many = (memory.bound(CONFIG, **{**DEFAULTS, "streams": count}) for count in (8, 64))
     assert {term for term in few if few[term] != many[term]} == {"streams"}
-    assert many["streams"] == 64 * (4 * MIB + 4 * MIB)
+
+
+@pytest.mark.parametrize(("ranks", "run_mib"), [(8, 4), (32, 2), (1024, 1)])
+def test_a_stream_holds_its_window_and_four_runs_which_shrink_to_a_block_with_many_ranks(
+    ranks: int, run_mib: int
+) -> None:
+    terms = memory.bound(CONFIG, **{**DEFAULTS, "streams": 64, "ranks": ranks})
+    assert terms["streams"] == 64 * (4 * MIB + 4 * run_mib * MIB)
 
 
 def test_documented_default_overhead_matches_the_formula() -> None:
