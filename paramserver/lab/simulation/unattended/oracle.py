@@ -58,7 +58,12 @@ class Safety(NamedTuple):
         return all(mine >= theirs for mine, theirs in zip(self, other, strict=True))
 
     def with_replicas(self, replicas: int) -> Safety:
-        return self._replace(lost_servers=min(self.lost_servers, replicas // 2))
+        """Return how much of this safety a group must keep with that number of replicas.
+
+        Five voters may have to share a zone or a machine where three did not. `Oracle.shortfall` judges their places.
+        """
+        kept = self._replace(lost_servers=min(self.lost_servers, replicas // 2))
+        return kept._replace(survives_a_zone=False, survives_a_machine=False) if replicas > REPLICAS else kept
 
 
 def safety_of(machines: Collection[Machine]) -> Safety:
