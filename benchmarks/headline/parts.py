@@ -82,11 +82,12 @@ class Part:
 
 _PARTS = (
     Part("steps", "steps", f"benchmarks.steps {PREVIOUS} rpc gloo --points {USUAL_POINTS}", (TorchRpc, Gloo)),
+    # The 256 readers come last. If a pause times out one of their new connections, later points would use gRPC.
     Part(
         "clients",
         "clients",
         f"benchmarks.clients ours {PREVIOUS} tls redis rpc --seconds 0.5 --points lookup:16:1 "
-        "lookup:16:100 lookup:16:1000 lookup:256:100 rows:1:100 rows:16:100 rows:64:100 dense:64 recommender:2:1024",
+        "lookup:16:100 lookup:16:1000 rows:1:100 rows:16:100 rows:64:100 dense:64 recommender:2:1024 lookup:256:100",
         (Redis, TorchRpc),
     ),
     Part("failover", "faults_ours", "paramserver chaos run --plan benchmarks/faults/plan.json", file="chaos.json"),
