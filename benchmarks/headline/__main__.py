@@ -1,6 +1,6 @@
 """Measures steps, lookups, asynchronous updates and failover, and rewrites their tables and pictures.
 
-    python -m benchmarks.headline                          all parts, in about 17 minutes; use an idle machine
+    python -m benchmarks.headline                          all parts, in about 18 minutes; use an idle machine
     python -m benchmarks.headline --only steps --turns 9   other flags go to the benchmark of the first part
     python -m benchmarks.headline --only none              only redraw, from the stored results
 

@@ -64,7 +64,8 @@ class System(Processes, ABC):
             del figures["workers_cpu_ms"]  # The workers are child processes, which have exited.
             return figures
         steps = max(STEPS_MIN, round(seconds / self._step_s))
-        self._workers.ask(round(WAKING_SHARE * seconds / self._step_s))
+        if waking := round(WAKING_SHARE * seconds / self._step_s):
+            self._workers.ask(waking)
         return self._timed(steps)
 
     def _timed(self, steps: int) -> dict[str, float]:
