@@ -317,6 +317,48 @@ def test_lines_that_vanish_unread_are_reported(client, tmp_path, caplog, lose):
     assert ("to 60 vanished" in caplog.text, read(client, tmp_path)) == (True, [])
 
 
+def compress(path, name):
+    (path.parent / name).write_bytes(gzip.compress(path.read_bytes()))
+    path.unlink()
+
+
+@pytest.mark.parametrize("pattern", ["*", "*.log"])
+@pytest.mark.parametrize("remedy", ["decompress", "skip"])
+def test_lines_that_are_compressed_during_an_outage_are_reported(client, tmp_path, pattern, remedy):
+    (live := tmp_path / "a.log").write_bytes(lines(0, 300))
+    read(client, tmp_path, pattern)
+    append(live, lines(300, 310))
+    compress(live, "a.log.2.gz")
+    live.write_bytes(lines(310, 320))
+    with pytest.raises(errors.Gone, match=r"from offset 1800 to 1860 were compressed into .*a\.log\.2\.gz"):
+        read(client, tmp_path, pattern)
+    if remedy == "decompress":
+        (tmp_path / "a.log.2").write_bytes(gzip.decompress((tmp_path / "a.log.2.gz").read_bytes()))
+    read(client, tmp_path, pattern, skip_expired=remedy == "skip")
+    assert read(client, tmp_path, pattern) == []
+    assert counts(client, 320) == [1] * 300 + [int(remedy == "decompress")] * 10 + [1] * 10
+
+
+def test_no_rank_warns_about_a_file_that_was_read_before_it_was_compressed(client, tmp_path, caplog):
+    (live := tmp_path / "a.log").write_bytes(lines(0, 10))
+    read_with_all(client, tmp_path, 2)
+    append(live, lines(10, 20))
+    (tmp_path / "a.log.gz").write_bytes(gzip.compress(live.read_bytes())[:20])
+    read_with_all(client, tmp_path, 2)
+    compress(live, "a.log.gz")
+    assert (read_with_all(client, tmp_path, 2), "leaves out" in caplog.text) == ([[], []], False)
+
+
+@pytest.mark.parametrize("rows", [0, 10])
+def test_another_archive_with_the_same_header_is_not_taken_for_a_deleted_file(client, tmp_path, caplog, rows):
+    (live := tmp_path / "a.log").write_bytes(b"two\nlines\n" + lines(0, rows))
+    (tmp_path / "b.log.gz").write_bytes(gzip.compress(b"two\nlines\n" + lines(10, 40)))
+    read(client, tmp_path)
+    live.unlink()
+    caplog.clear()
+    assert (read(client, tmp_path), caplog.text.count("b.log.gz, which is compressed")) == ([], 1)
+
+
 @pytest.mark.parametrize("mode", ["asp", "bsp"])
 def test_other_numbers_of_ranks_keep_the_identities(cluster, client, tmp_path, mode):
     def work(rank, ranks):

@@ -8,18 +8,21 @@ the bytes before that offset. One line would not be enough, because it may be a 
 from __future__ import annotations
 
 import codecs
+import gzip
 import hashlib
 import os
 import re
 import stat
+import zlib
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TypeAlias
+from typing import BinaryIO, NamedTuple, TypeAlias
 
 from paramserver.wire.offsets import Mark
 
 HEAD_BYTES_MAX = 4096
 TAIL_BYTES = 1024
+GZIP_ERRORS = (OSError, EOFError, zlib.error)
 _MARKS_KEPT = 4
 _PACKED = re.compile(rb"\x1f\x8b|BZh[1-9]1AY&SY|\xfd7zXZ|\x28\xb5\x2f\xfd|\x04\x22\x4d\x18|PK\x03\x04|\xff\x06\0\0sNa")
 """The signatures of gzip, bzip2, xz, Zstandard, LZ4, zip and Snappy."""
@@ -48,9 +51,20 @@ def head_in(mark: Mark) -> Head:
     return int(length), head
 
 
+def tail_in(mark: Mark) -> str:
+    return mark[1].split(":")[2]
+
+
 def _head(start: bytes) -> bytes:
     second = start.find(b"\n", start.find(b"\n") + 1)
     return start if second < 0 else start[: second + 1]
+
+
+class Unpacked(NamedTuple):
+    """The head of a gzip file's contents, and the size that its trailer states."""
+
+    head: Head
+    size: int
 
 
 @dataclass(slots=True, eq=False)
@@ -70,6 +84,7 @@ class File:
     """A digest of the first HEAD_BYTES_MAX bytes, or "" if the file is shorter."""
     problem: str
     """Why the file is not a sequence of lines, if it is not."""
+    unpacked: Unpacked | None = None
     selected: bool = False
     """Whether the pattern selects the file."""
     marks: dict[int, Mark | None] = field(default_factory=dict)
@@ -143,9 +158,22 @@ class Directory:
         with open(path, "rb", buffering=0) as file:
             data = file.read(min(status.st_size, HEAD_BYTES_MAX))
             lines_end = _end_of_lines(file.fileno(), status.st_size)
+            unpacked = _unpacked(file) if data.startswith(b"\x1f\x8b") else None
         start, page = _head(data), digest(data) if len(data) == HEAD_BYTES_MAX else ""
         head = len(start), digest(start)
-        return File(name, path, stamp, status.st_size, lines_end, start, head, page, _problem(start))
+        return File(name, path, stamp, status.st_size, lines_end, start, head, page, _problem(start), unpacked)
+
+
+def _unpacked(file: BinaryIO) -> Unpacked | None:
+    try:
+        file.seek(-4, os.SEEK_END)
+        size = int.from_bytes(file.read(4), "little")
+        file.seek(0)
+        with gzip.GzipFile(fileobj=file) as contents:
+            head = _head(contents.read(HEAD_BYTES_MAX))
+    except GZIP_ERRORS:
+        return None
+    return Unpacked((len(head), digest(head)), size)
 
 
 def _end_of_lines(descriptor: int, end: int) -> int:

@@ -238,6 +238,8 @@ class FileReader(BatchReader):
         if (file := self._files.survey.cut.get(known.partition)) is not None:
             cause = f"{file.path} begins like {self._name(known.partition)}, but was truncated or rewritten"
             raise Gone(cause, "restore the file, or move it out of the directory")
+        if (archive := self._files.archived.get(known.partition)) is not None:
+            known = known._replace(end=archive.end)
         if (offset := self._offset_of(known.partition)) < known.end:
             if not self._files.survey.never_had_lines(known):
                 self._report_unread(known, offset)
@@ -249,8 +251,12 @@ class FileReader(BatchReader):
     def _report_unread(self, known: KnownFile, offset: int) -> None:
         lines = f"the events of {self._name(known.partition)} from offset {offset} to {known.end}"
         cause = f"{lines} vanished with a deletion, a move or a truncation of {known.name}"
+        hint = SKIP_EXPIRED
+        if (archive := self._files.archived.get(known.partition)) is not None:
+            cause = f"{lines} were compressed into {archive.path}"
+            hint = f"decompress that file elsewhere, and move the result into the directory; {hint}"
         if not self._skip_expired:
-            raise Gone(f"{cause} before they were read", SKIP_EXPIRED)
+            raise Gone(f"{cause} before they were read", hint)
         log.warning("%s, and are skipped", cause)
 
     def _new_claims(self) -> dict[Partition, KnownFile]:

@@ -9,12 +9,14 @@ import math
 import os
 import threading
 import time
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import BinaryIO, Self
 
 from paramserver.errors import FailedPrecondition, Gone, InvalidArgument, ParameterServerError, Unavailable
 from paramserver.wire.offsets import Offsets, Partition
+from paramserver.worker.api.streams.archives import Archives, Unread
 from paramserver.worker.api.streams.directory import Directory, File, Listing, mark_at
 from paramserver.worker.api.streams.patience import RETRY_S, Patience
 from paramserver.worker.api.streams.survey import Survey
@@ -35,6 +37,8 @@ class Tracking:
     survey: Survey = field(default_factory=lambda: Survey(Listing({}, {}, set()), ()))
     surveyed: list[KnownFile] = field(default_factory=list)
     """This rank's files as they were before the listing of `survey`."""
+    archived: dict[Partition, Unread] = field(default_factory=dict)
+    """Those of them that were compressed with lines that no listing had seen."""
     failing: bool = False
 
     def end_of(self, file: File) -> int:
@@ -135,12 +139,15 @@ class FileSource:
         listing, names = survey.listing, {one.name for one in own if not one.ended}
         names |= (listing.failures.keys() & listing.selected) - {one.name for one in others if not one.ended}
         failures = {name: _unreadable(error) for name, error in listing.failures.items() if name in names}
+        archives = Archives(survey)
+        unread = ((one.partition, archives.unread(one, follow=tracking.follow)) for one in own)
+        tracking.archived = {one: archive for one, archive in unread if archive is not None}
         tracking.survey, tracking.surveyed, tracking.failing = survey, own, bool(failures)
         self._opening.only_failed(failures)
         if not (tracking.follow or own or others or survey.new or failures):
             _reject_other_formats(listing)
         files = (survey.found.get(one.partition) for one in own if tracking.follow)
-        self._report(survey, [file for file in files if file is not None])
+        self._report(survey, [file for file in files if file is not None], archives.accounted_for(own, others))
         # An earlier loop with `follow=False` may have read a last line without a newline.
         marked = {one.partition: one.mark[0] for one in (*known, *claims) if one.mark is not None}
         return {one: range(max(tracking.end_of(file), marked.get(one, 0))) for one, file in survey.found.items()}
@@ -172,10 +179,11 @@ class FileSource:
                 patience.failed("listing", _unreadable(error))
                 time.sleep(RETRY_S)
 
-    def _report(self, survey: Survey, tailed: list[File]) -> None:
+    def _report(self, survey: Survey, tailed: list[File], harmless: Collection[str] = ()) -> None:
         """Log each reason for leaving a file out, once for as long as it holds."""
         path, selected = self._directory.path, [one for one in survey.listing.files.values() if one.selected]
-        warnings = {f"the stream leaves out {one.path}, which {one.problem}" for one in selected if one.problem}
+        left_out = (one for one in selected if one.problem and one.name not in harmless)
+        warnings = {f"the stream leaves out {one.path}, which {one.problem}" for one in left_out}
         for name, original in survey.copies.items():
             warnings.add(f"the stream leaves out {path / name}, which is a copy of {original}")
         if not selected and not survey.found and not survey.listing.failures:
