@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -112,6 +113,13 @@ def test_default_job_starts_six_workers_with_local_ranks(slurm: Daemons, tmp_pat
     expected = [f"worker n{rank // 2 + 1} {rank}/6 {rank % 2}/2" for rank in range(6)]
     assert sorted(re.findall(r"^\[\d\] (worker .*)", job.output(), re.MULTILINE)) == expected
     job.assert_clean_stop()
+
+
+def test_a_script_under_srun_knows_its_rank(slurm: Daemons) -> None:
+    script = "import paramserver; print(f'{paramserver.rank()}/{paramserver.ranks()}')"
+    assert sorted(slurm.run("srun", "--nodes=2", "--ntasks=3", sys.executable, "-c", script).split()) == [
+        f"{rank}/3" for rank in range(3)
+    ]
 
 
 def test_a_cancelled_run_resumes_on_other_machines(slurm: Daemons, tmp_path: Path) -> None:
