@@ -26,8 +26,8 @@ OF_PATHS = (
 )  # fmt: skip
 """The OS errors that a bad path from the user can cause. They are not reported as bugs."""
 LINUX_ONLY = (
-    "server", "demo", "launch", "chaos run", "chaos soak", "sim run", "sim replay", "wal verify", "wal dump",
-    "wal accept-loss", "snapshot verify", "check-gpu", "rehearse",
+    "server", "demo", "launch", "chaos run", "chaos compare", "chaos soak", "sim run", "sim replay", "wal verify",
+    "wal dump", "wal accept-loss", "snapshot verify", "check-gpu", "rehearse",
 )  # fmt: skip
 """Commands that use the server's storage code or Linux process supervision."""
 DNS_TIMEOUT_S = 10.0
@@ -153,8 +153,9 @@ SECTIONS = {
         Command(
             "chaos run", "inject faults into a local cluster and check the results", "paramserver.cli.lab.chaos:RUN"
         ),
+        Command("chaos compare", "compare settings under the same faults", "paramserver.cli.lab.chaos_compare:COMPARE"),
         Command("chaos soak", "inject faults for a long time and check for leaks", "paramserver.cli.lab.chaos:SOAK"),
-        Command("chaos report", "render a chaos run as an HTML page", "paramserver.cli.lab.chaos_report"),
+        Command("chaos report", "render chaos runs as an HTML page", "paramserver.cli.lab.chaos_report"),
         Command("sim run", "run the deterministic simulator on a range of seeds", "paramserver.cli.lab.sim_run"),
         Command("sim replay", "replay one simulator seed", "paramserver.cli.lab.sim_replay"),
     ),

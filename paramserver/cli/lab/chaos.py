@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TextIO
 
 from paramserver.cli import codes, flags, paths
 from paramserver.cli.changes import Verb
@@ -30,14 +30,16 @@ from paramserver.lab.chaos.table import network_lines
 from paramserver.lab.chaos.targets import TARGETS, by_target
 from paramserver.lab.scripts.script import HANG_S, RUN_DIRECTORY
 from paramserver.logs import now
+from paramserver.server import defaults
 
 if TYPE_CHECKING:
     from paramserver.lab.chaos.plan import FaultPlan
     from paramserver.lab.chaos.result import ChaosResult, FaultResult
+    from paramserver.lab.chaos.run import ChaosOptions
     from paramserver.lab.hosts import Hosts
 
 
-SUITE_NAMES = ("slice", "quick", "full", "readers", "soak")
+SUITE_NAMES = ("slice", "quick", "full", "failures", "readers", "soak")
 SEED = Flag("--seed", "random seed for targets, times and durations; the same seed gives the same plan",
             flags.integer(0, 2**31 - 1), 1, "N")  # fmt: skip
 PLAN = Flag("--plan", "a JSON or TOML plan to run instead of a suite (docs/faults.md)", flags.path, None, "FILE")
@@ -63,6 +65,14 @@ SIZES = (
          lambda text: tuple(map(flags.number(0, 100_000), text.split(","))), None, "RATE,..."),
     Flag("--disk-mb", "capacity of each server's disk", flags.integer(0, 10**7), None, "MB"),
 )  # fmt: skip
+CLUSTER = (
+    Flag("--nodes", "number of servers [3, or one per replica]", flags.integer(3, 7), None, "N"),
+    Flag("--replicas", "number of replicas of each group: 3 or 5 [3]", flags.replica_count, None, "N"),
+)
+ELECTION_TIMEOUT = Flag("--election-timeout-ms", f"the servers' election timeout [{defaults.ELECTION_TIMEOUT_MS}]",
+                        flags.integer(2 * defaults.HEARTBEAT_MS, 5000), None, "MS")  # fmt: skip
+SETTINGS = (PROTOCOL, *CLUSTER, ELECTION_TIMEOUT)
+"""The flags for which `chaos compare` accepts several values."""
 OWN_WORKERS = dict.fromkeys(
     ("kill_worker_for_good", "join_worker", "change_model"), "it acts on a built-in workload, not on a script"
 )
@@ -135,7 +145,7 @@ def _soak(values: flags.Values) -> int:
     return _chaos(values, "soak")
 
 
-def _check(values: flags.Values, problems: list[str]) -> None:
+def check(values: flags.Values, problems: list[str]) -> None:
     from importlib.util import find_spec
 
     if "suite" in values.given and values["plan"]:
@@ -149,19 +159,20 @@ def _check(values: flags.Values, problems: list[str]) -> None:
     problems += [f"{flag.name} {why} after --" for flag in wrong if flag.key in values.given]
     if not values.command and find_spec("sklearn") is None:
         problems.append("the digits data set needs scikit-learn: pip install 'paramserver[demo]'")
-    _plan(values, problems)
+    plan_of(values, problems)
 
 
-def _plan(values: flags.Values, problems: list[str]) -> tuple[FaultPlan, dict[str, str]] | None:
+def plan_of(values: flags.Values, problems: list[str]) -> tuple[FaultPlan, dict[str, str]] | None:
     """Return the selected plan and the kinds that cannot run. If it is invalid, add to `problems` and return None."""
-    from paramserver.lab.chaos.plan_file import PlanError, load, narrowed
+    from paramserver.lab.chaos.plan_file import PlanError, changed, load, narrowed
     from paramserver.lab.chaos.schedule import skipped
     from paramserver.lab.chaos.suites import SUITES
 
     try:
         plan = load(Path(values["plan"])) if values["plan"] else SUITES[values["suite"]]
         kinds = [kind.strip() for kind in (values["kinds"] or "").split(",") if kind.strip()]
-        plan = replace(narrowed(plan, kinds, values["repetitions"]), **values.set_ones(flag.key for flag in SIZES))
+        plan = narrowed(plan, kinds, values["repetitions"])
+        plan = changed(plan, values.set_ones(flag.key for flag in (*SIZES, *CLUSTER)))
         away = skipped(plan)
         if values.command:
             sized = () if kinds or values["plan"] else BY_SIZE
@@ -196,22 +207,11 @@ def _for_script(plan: FaultPlan, values: flags.Values) -> FaultPlan:
     return replace(plan, faults=tuple(faults))
 
 
-def _chaos(values: flags.Values, mode: str) -> int:
-    from paramserver.lab.chaos.report.write import write
-    from paramserver.lab.chaos.result import to_json
-    from paramserver.lab.chaos.run import ChaosOptions, run_chaos
-    from paramserver.lab.chaos.table import markdown
-    from paramserver.processes.errors import ProcessError
-
+def begin(values: flags.Values, stream: TextIO) -> Callable[[str], None]:
+    """Prepare --out and the output. Return the function that prints a line of progress."""
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # keep gRPC's log lines out of our output
-    selected = _plan(values, [])
-    assert selected is not None
-    plan, skipped = selected
-    minutes = values["minutes"] if mode == "soak" else None
-    out = Path(values["out"]) if values["out"] else None
-    if out is not None:
-        paths.made(out, f"--out {out}")
-    stream = sys.stderr if values["json"] else sys.stdout
+    if values["out"]:
+        paths.made(Path(values["out"]), f"--out {values['out']}")
 
     def tell(text: str) -> None:
         time = "" if stream.isatty() else f"{now()} "  # omit timestamps on a terminal to save width
@@ -219,29 +219,52 @@ def _chaos(values: flags.Values, mode: str) -> int:
 
     if values.command and not any(RUN_DIRECTORY in word for word in values.command):
         tell(f"warning: the script runs several times, and writes its usual files; pass it {RUN_DIRECTORY} for them")
-    network = _network(values, plan) if mode == "run" else ""
+    return tell
+
+
+def options_of(values: flags.Values, mode: str, network: str, hosts: Hosts | None) -> ChaosOptions:
+    """Return the options of one run. The flags must have passed `check`."""
+    from paramserver.lab.chaos.run import ChaosOptions
+
+    selected = plan_of(values, [])
+    assert selected is not None
+    plan, skipped = selected
+    timeout_ms = values[ELECTION_TIMEOUT.key]
+    return ChaosOptions(
+        plan=plan,
+        seed=values["seed"],
+        command=shlex.join(["paramserver", *sys.argv[1:]]),
+        replay=_replay(values, mode, network and ("proxies" if hosts is None else "namespaces")),
+        minutes=values["minutes"] if mode == "soak" else None,
+        folder=Path(values["out"]) if values["out"] else None,
+        keep=values["keep"],
+        server_flags=(*server_flags(values), *((ELECTION_TIMEOUT.name, str(timeout_ms)) if timeout_ms else ())),
+        hosts=hosts,
+        script=script_of(values) if values.command else None,
+        skipped=skipped,
+        strict="strict" in values.given,
+    )
+
+
+def _chaos(values: flags.Values, mode: str) -> int:
+    from paramserver.lab.chaos.report.write import write
+    from paramserver.lab.chaos.result import to_json
+    from paramserver.lab.chaos.run import run_chaos
+    from paramserver.lab.chaos.table import markdown
+    from paramserver.processes.errors import ProcessError
+
+    stream = sys.stderr if values["json"] else sys.stdout
+    tell, options = begin(values, stream), options_of(values, mode, "", None)
+    plan, out = options.plan, options.folder
+    network = network_of(values, plan) if mode == "run" else ""
     try:
-        with _hosts(network, plan.nodes, tell) as hosts:
-            options = ChaosOptions(
-                plan=plan,
-                seed=values["seed"],
-                command=shlex.join(["paramserver", *sys.argv[1:]]),
-                replay=_replay(values, mode, network and ("proxies" if hosts is None else "namespaces")),
-                minutes=minutes,
-                folder=out,
-                keep=values["keep"],
-                server_flags=server_flags(values),
-                hosts=hosts,
-                script=script_of(values) if values.command else None,
-                skipped=skipped,
-                strict="strict" in values.given,
-            )
-            result = run_chaos(options, tell)
+        with hosts_for(network, plan.nodes, tell) as hosts:
+            result = run_chaos(options_of(values, mode, network, hosts), tell)
     except ProcessError as error:
         raise CommandError(error.cause, " | ".join(error.hint.splitlines())) from error
     shown = "\n".join(lines(result)) if stream.isatty() or values.command else markdown(result)
     print(shown, file=stream, flush=True)
-    _close(result)
+    print_failure(result)
     if values["json"]:
         keys = ("verdict", "problems", "unchecked", "compared_steps") if values.command else ()
         more = {key: getattr(result, key) for key in keys}
@@ -261,7 +284,7 @@ def _chaos(values: flags.Values, mode: str) -> int:
     return codes.OK if result.passed else codes.CHECK_FAILED
 
 
-def _network(values: flags.Values, plan: FaultPlan) -> str:
+def network_of(values: flags.Values, plan: FaultPlan) -> str:
     """Return the value of --network, or "" if no fault in the plan can use network namespaces."""
     from paramserver.lab.chaos.schedule import on_hosts
 
@@ -276,7 +299,7 @@ def _network(values: flags.Values, plan: FaultPlan) -> str:
 
 
 @contextmanager
-def _hosts(network: str, nodes: int, tell: Callable[[str], None]) -> Iterator[Hosts | None]:
+def hosts_for(network: str, nodes: int, tell: Callable[[str], None]) -> Iterator[Hosts | None]:
     """Yield one network namespace (a virtual host) per node, or None if proxies must emulate the network faults.
 
     A virtual switch connects the hosts, and this process moves into the switch's namespace. The move must happen before
@@ -308,7 +331,7 @@ def _hosts(network: str, nodes: int, tell: Callable[[str], None]) -> Iterator[Ho
         yield hosts
 
 
-def _close(result: ChaosResult) -> None:
+def print_failure(result: ChaosResult) -> None:
     if result.problems:
         print(f"{counted(len(result.problems), 'check')} failed", file=sys.stderr)
     if result.kept:
@@ -320,8 +343,8 @@ def _close(result: ChaosResult) -> None:
 def _replay(values: flags.Values, mode: str, network: str) -> str:
     """Return the command line that repeats this run."""
     words = ["paramserver", "chaos", mode]
-    names = "suite", "plan", "kinds", "repetitions", "minutes", "protocol", "hang_timeout"
-    for name in (*names, *(flag.key for flag in SIZES)):
+    names = "suite", "plan", "kinds", "repetitions", "minutes", "hang_timeout"
+    for name in (*names, *(flag.key for flag in (*SETTINGS, *SIZES))):
         if name in values.given:
             value = ",".join(f"{rate:g}" for rate in values[name]) if name == "disk_mb_per_s" else str(values[name])
             words += [f"--{name.replace('_', '-')}", value]
@@ -346,15 +369,15 @@ RUN = Verb(
     "fault.\n"
     + SCRIPT_HELP + KINDS_HELP,
     (
-        Flag("--suite", "a built-in plan: slice (45 s), quick (a few minutes), full (more than 500 faults) or "
-             "readers (an online service)",
+        Flag("--suite", "a built-in plan: slice (45 s), quick (a few minutes), full (more than 500 faults), "
+             "failures (killed and frozen processes) or readers (an online service)",
              flags.choice(*SUITE_NAMES), "quick", "NAME"),
-        PLAN, KINDS, REPETITIONS, SEED, PROTOCOL, *SIZES, NETWORK, OUT, KEEP, JSON, HANG_TIMEOUT, *SCRIPT_FLAGS,
+        PLAN, KINDS, REPETITIONS, SEED, *SETTINGS, *SIZES, NETWORK, OUT, KEEP, JSON, HANG_TIMEOUT, *SCRIPT_FLAGS,
         STRICT,
     ),
     "chaos run",
     _run,
-    _check,
+    check,
     COMMAND=SCRIPT_EXAMPLE,
 )  # fmt: skip
 SOAK = Verb(
@@ -365,9 +388,9 @@ SOAK = Verb(
     (
         Flag("--minutes", "duration of the run", flags.number(0.1, 100_000), 30.0, "N"),
         Flag("--suite", "a built-in plan", flags.choice(*SUITE_NAMES), "soak", "NAME"),
-        PLAN, KINDS, REPETITIONS, SEED, PROTOCOL, *SIZES, OUT, KEEP, JSON, HANG_TIMEOUT,
+        PLAN, KINDS, REPETITIONS, SEED, *SETTINGS, *SIZES, OUT, KEEP, JSON, HANG_TIMEOUT,
     ),
     "chaos soak",
     _soak,
-    _check,
+    check,
 )  # fmt: skip

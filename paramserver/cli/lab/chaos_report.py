@@ -16,19 +16,32 @@ from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
 
 if TYPE_CHECKING:
+    from paramserver.lab.chaos.compare.cost import Assumptions
     from paramserver.lab.chaos.result import ChaosResult
 
 DESCRIPTION = (
     "Render the result of `paramserver chaos run` as one HTML file, with tables and charts of throughput and stalls. "
-    "Several results are compared in tables. The charts need matplotlib: pip install 'paramserver[lab]'."
+    "Several results, or one with --out or an assumption about failures, give the report of `paramserver chaos "
+    "compare`. The charts need matplotlib: pip install 'paramserver[lab]'."
 )
 EPILOG = (
     "examples:\n  paramserver chaos report results/chaos.json --html report.html\n"
     "  paramserver chaos report raft/chaos.json paxos/chaos.json --html both.html\n"
+    "  paramserver chaos report results/*/chaos.json --failures-per-day 8 --out results\n"
 )
+ASSUMPTIONS = (
+    Flag("--failures-per-day", "for the cost of failures: their rate on all the job's machines together",
+         flags.number(0.0001, 100_000), 1.0, "N"),
+    Flag("--checkpoint-s", "for the cost of failures: how long a checkpoint would block training",
+         flags.number(0.001, 86_400), 5.0, "SECONDS"),
+    Flag("--restart-s", "for the cost of failures: how long a job or a worker would need to restart",
+         flags.number(0, 86_400), 60.0, "SECONDS"),
+)  # fmt: skip
 FLAGS = (
     Flag("RESULT", "the JSON file of each run", flags.path, required=True, repeats=True),
-    Flag("--html", "the HTML file to write", flags.path, metavar="FILE", required=True),
+    Flag("--html", "the HTML file to write", flags.path, metavar="FILE"),
+    Flag("--out", "directory for comparison.html, samples.csv and the SVG charts", flags.path, metavar="DIR"),
+    *ASSUMPTIONS,
 )
 
 
@@ -56,20 +69,31 @@ def _read(source: Path) -> ChaosResult:
         raise CommandError(f"{source}: not a result of a chaos run: {error}", hint, code=codes.USAGE) from None
 
 
-def run(values: flags.Values, problems: list[str]) -> int:
-    flags.raise_problems(problems, "chaos report")
-    from paramserver.lab.chaos.report.comparison import comparison
-    from paramserver.lab.chaos.report.write import write
+def assumptions_of(values: flags.Values) -> Assumptions:
+    from paramserver.lab.chaos.compare.cost import Assumptions
 
-    results, target = {str(source): _read(source) for source in _sources(values["RESULT"])}, Path(values["html"])
+    return Assumptions(**{flag.key: values[flag.key] for flag in ASSUMPTIONS})
+
+
+def run(values: flags.Values, problems: list[str]) -> int:
+    if not (values["html"] or values["out"]):
+        problems.append("--html is missing: the HTML file to write; or pass --out")
+    flags.raise_problems(problems, "chaos report")
+    from paramserver.lab.chaos.compare.settings import grouped
+    from paramserver.lab.chaos.report.write import PAGE, write, write_comparison
+
+    results = {str(source): _read(source) for source in _sources(values["RESULT"])}
+    html = Path(values["html"]) if values["html"] else None
+    out = paths.made(Path(values["out"]), f"--out {values['out']}") if values["out"] else None
+    target = html or Path(values["out"], PAGE)
     with paths.writing(target):
         if target.exists() and any(map(target.samefile, results)):
-            raise CommandError(
-                f"--html {target}: would overwrite the input file", "choose another file", code=codes.USAGE
-            )
-        if len(results) > 1:
-            target.write_text(comparison(results), encoding="utf-8")
-        elif missing := write(next(iter(results.values())), target):
-            print(missing, file=sys.stderr)
+            raise CommandError(f"{target}: would overwrite the input file", "choose another file", code=codes.USAGE)
+        if len(results) > 1 or values.given - {"RESULT", "html"}:
+            missing = write_comparison(grouped(results), assumptions_of(values), html, out)
+        else:
+            missing = write(next(iter(results.values())), target)
+    if missing:
+        print(missing, file=sys.stderr)
     print(target)
     return codes.OK

@@ -7,4 +7,5 @@
 - `readers` adds readers with a short timeout, and `reader_impact` sums up what they experience.
 - `script_load` runs a user's script instead, `script_length` fits it to the faults, and `script_verdict` judges it.
 - `impact` turns the observations (`observed`) into a `result`, which `table` and `report` display.
+- `compare` compares the results of several settings, and estimates what failures cost.
 """

@@ -10,10 +10,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from paramserver.admin import status
+from paramserver.common.listing import counted
 from paramserver.common.rehearsal import Stretch
 from paramserver.lab.chaos.growth import Sampler
 from paramserver.lab.chaos.impact import DURING_STEPS_MIN, InjectedFault
@@ -31,6 +32,7 @@ from paramserver.lab.cluster import READY_TIMEOUT_S, Cluster, ServerOptions
 from paramserver.lab.hosts import Hosts
 from paramserver.lab.scripts.script import Recording, Script, hang
 from paramserver.processes.errors import ProcessError
+from paramserver.server.catalogue.bootstrap import REPLICAS_MIN
 
 SERVER_FLAGS = ("--snapshot-log-bytes-min", str(1 << 20), "--segment-bytes", str(8 << 20))
 """Small limits make servers write snapshots and new log segments every few seconds, so faults hit these operations."""
@@ -86,6 +88,12 @@ def flags_of(plan: FaultPlan) -> tuple[str, ...]:
     return (() if plan.large else SERVER_FLAGS) + (("--groups", str(plan.groups)) if plan.groups else ())
 
 
+def servers_of(plan: FaultPlan, server_flags: tuple[str, ...]) -> ServerOptions:
+    """Return the options that all clusters of a run share."""
+    replicas = plan.replicas if plan.replicas > REPLICAS_MIN else 0
+    return ServerOptions(flags=(*flags_of(plan), *server_flags), replicas=replicas, private=True)
+
+
 def run_stage(
     plan: FaultPlan,
     stage: StagePlan,
@@ -110,24 +118,24 @@ def run_stage(
     run = StageRun(stage, time.monotonic(), folder)
     if script:
         run.seen = Observed([Worker(SCRIPT, 0)], compared_until_s=float("-inf"))
-    options = ServerOptions(
-        flags=(*flags_of(plan), *server_flags),
+    options = replace(
+        servers_of(plan, server_flags),
         environment=environment or {},
-        private=True,
         disk_mb_per_s=plan.disk_mb_per_s,
         disk_mb=plan.disk_mb,
         ready_timeout_s=READY_TIMEOUT_S + plan.extra_s,
     )
     joined = ", joined by proxies that emulate network faults" * run.proxied
     joined += ", each in its own network namespace" * run.namespaces
-    tell(f"stage {stage.name}: starting {plan.nodes} servers{joined}")
+    tell(f"stage {stage.name}: starting {counted(plan.nodes, 'server')}{joined}")
+    begin = "; faults begin in a few seconds" * bool(plan.faults)
     hosts = hosts if run.namespaces else None
     try:
         with Cluster(
             plan.nodes, folder=folder, options=options, links=run.proxied, faults=run.seams, seed=seed, hosts=hosts
         ) as cluster:
             run.nodes = plan.nodes
-            tell("starting the script" if script else "workers are training; faults begin in a few seconds")
+            tell("starting the script" if script else "workers are training" + begin)
             load = ScriptLoad(cluster, plan, script, run.seen, stretch) if script else Load(cluster, plan, seed)
             run.seen = load.seen
             if isinstance(load, ScriptLoad):

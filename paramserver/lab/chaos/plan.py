@@ -24,6 +24,8 @@ class FaultPlan:
     """The settings of a chaos run. A run consists of stages, each of which has its own cluster.
 
     Attributes:
+        nodes: The number of servers.
+        replicas: The number of replicas of each group. It is 1 only in the unreplicated runs of a comparison.
         margin: The number of steps required before and after each fault. The large model needs only one.
         baseline_s: How long the workloads run at the start of each stage, before the first fault.
         digits_ranks: The number of workers that train the digits model.
@@ -41,6 +43,7 @@ class FaultPlan:
 
     name: str = "plan"
     nodes: int = 3
+    replicas: int = 3
     margin: int = 10
     rest_s: Range = (0.6, 1.2)
     baseline_s: float = 3.0

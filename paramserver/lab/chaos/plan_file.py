@@ -23,9 +23,11 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from paramserver.common.listing import either
 from paramserver.common.textfiles import TextFileError, read_text, typeset
 from paramserver.lab.chaos.faults import all_kinds
 from paramserver.lab.chaos.plan import VERSION, Entry, FaultPlan, Range
+from paramserver.server.catalogue.bootstrap import REPLICA_COUNTS
 
 FILE_BYTES_MAX = 16 << 20
 INJECTED_MAX = 100_000
@@ -101,7 +103,18 @@ def parse(data: Any, name: str = "plan") -> FaultPlan:
         problems.append(f"faults: more than {INJECTED_MAX} in total")
     if problems:
         raise PlanError(problems)
-    return FaultPlan(faults=tuple(parsed), **fields)
+    return changed(FaultPlan(faults=tuple(parsed)), fields)
+
+
+def changed(plan: FaultPlan, fields: Mapping[str, Any]) -> FaultPlan:
+    """Return the plan with these fields, and with one server per replica if it has fewer and `fields` sets none.
+
+    Raises PlanError if `fields` sets too few servers.
+    """
+    plan = replace(plan, **fields)
+    if plan.nodes < plan.replicas and "nodes" in fields:
+        raise PlanError([f"{plan.replicas} replicas need at least {plan.replicas} nodes, not {plan.nodes}"])
+    return replace(plan, nodes=max(plan.nodes, plan.replicas))
 
 
 def _entry(data: Any, path: str, problems: list[str]) -> Entry | None:
@@ -174,12 +187,19 @@ class _Truth:
         return value
 
 
+def _replicas(value: Any) -> int:
+    if type(value) is not int or value not in REPLICA_COUNTS:
+        raise ValueError(f"expected {either(map(str, REPLICA_COUNTS))}")
+    return value
+
+
 def _rates(value: Any) -> tuple[float, ...]:
     return tuple(map(_Number(0.0, 100_000.0), value if isinstance(value, list) else [value]))
 
 
 _FIELDS: Mapping[str, Any] = {
     "nodes": _Whole(3, 7),
+    "replicas": _replicas,
     "margin": _Whole(1, 10_000),
     "rest_s": _Between(0.0, SECONDS_MAX),
     "baseline_s": _Number(0.0, SECONDS_MAX),

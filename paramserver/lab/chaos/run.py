@@ -22,7 +22,7 @@ from paramserver.lab.chaos import counting, impact, reader_impact, reference, sc
 from paramserver.lab.chaos.growth import unwatched
 from paramserver.lab.chaos.impact import Conditions, InjectedFault
 from paramserver.lab.chaos.load import COUNTING, DIGITS, READERS, READS
-from paramserver.lab.chaos.nemesis import StageRun, flags_of, run_stage
+from paramserver.lab.chaos.nemesis import StageRun, flags_of, run_stage, servers_of
 from paramserver.lab.chaos.observed import ASYNCHRONOUS, LARGE, SCRIPT, Observed
 from paramserver.lab.chaos.plan import FaultPlan
 from paramserver.lab.chaos.result import (
@@ -36,7 +36,7 @@ from paramserver.lab.chaos.result import (
 )
 from paramserver.lab.chaos.schedule import Planned, StagePlan, drawn, skipped
 from paramserver.lab.chaos.script_load import ScriptLoad
-from paramserver.lab.cluster import Cluster, ServerOptions
+from paramserver.lab.cluster import Cluster
 from paramserver.lab.hosts import Hosts
 from paramserver.lab.scripts.script import Recording, Script, Trace
 
@@ -59,6 +59,7 @@ class ChaosOptions:
         script: A user's script, which replaces the built-in workloads.
         skipped: The kinds that were removed from the plan, each with the reason.
         strict: Whether the run fails if the script's weights could not be compared.
+        durability: The durability that `server_flags` selects, for the result.
     """
 
     plan: FaultPlan
@@ -74,6 +75,7 @@ class ChaosOptions:
     script: Script | None = None
     skipped: dict[str, str] | None = None
     strict: bool = False
+    durability: str = DURABILITY
 
 
 def run_chaos(options: ChaosOptions, tell: Tell) -> ChaosResult:
@@ -114,7 +116,7 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
     def repeat(number: int, wanted: Trace) -> Trace:
         assert options.script is not None
         tell(f"running the script without faults{' again' * (number > 1)}, to compare the weights")
-        servers = ServerOptions(flags=(*flags_of(plan), *options.server_flags), private=True)
+        servers = servers_of(plan, options.server_flags)
         with Cluster(plan.nodes, folder=folder / f"stage-undisturbed-{number}", options=servers) as cluster:
             return script_verdict.undisturbed(ScriptLoad(cluster, plan, options.script, Observed()), wanted)
 
@@ -176,7 +178,7 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
     )
     if options.minutes is not None and not incomplete:
         problems = (*problems, *unwatched(growth, options.minutes))
-    if not faults_found and not stopped:
+    if plan.faults and not faults_found and not stopped:
         problems = (*problems, "no fault was injected")
     if options.strict and not (problems or incomplete) and (why := judgment.unchecked.get("weights")):
         problems = (f"--strict needs a comparison of the weights, but {why}",)
@@ -192,7 +194,7 @@ def _run(options: ChaosOptions, folder: Path, tell: Tell) -> ChaosResult:
         seconds=round(time.monotonic() - origin_s, 1),
         versions=machine.versions(),
         machine=machine.machine(),
-        durability=DURABILITY,
+        durability=options.durability,
         loads=_loads(plan, options.server_flags, options.script, slowed=finished is not None),
         stages=judged_stages,
         faults=faults_found,
@@ -293,6 +295,7 @@ def _loads(
     own: dict[str, dict[str, object]] = {}
     if script:
         own[SCRIPT] = {"ranks": script.workers, "command": shlex.join(script.command), "slowed": slowed}
+        own[SCRIPT] |= {"launch": " ".join(script.flags)} if script.flags else {}
     return {
         **(own or built_in),
         **({"disks": {"mb_per_s": list(plan.disk_mb_per_s), "mb": plan.disk_mb}} if plan.limits_disks else {}),

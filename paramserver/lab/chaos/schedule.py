@@ -46,8 +46,11 @@ def on_hosts(plan: FaultPlan) -> set[str]:
 def drawn(plan: FaultPlan, seed: int, *, hosts: bool = False) -> tuple[StagePlan, ...]:
     """Return the stages of a plan, starting with those that have the fewest requirements.
 
-    Kinds that cannot be run are left out. `hosts` tells whether network namespaces are available.
+    Kinds that cannot be run are left out. `hosts` tells whether network namespaces are available. A plan without
+    faults has one stage, which only measures the step times.
     """
+    if not plan.faults:
+        return (StagePlan(_name(frozenset()), frozenset(), ()),)
     kinds = all_kinds()
     stages: dict[frozenset[Need], list[Planned]] = {}
     everything = frozenset(need for entry in plan.faults for need in kinds[entry.kind].needs)

@@ -3,6 +3,7 @@
 - `slice` injects four faults in about 45 s. The test suite runs it, even on a busy machine.
 - `quick` injects each brief kind of fault once, and takes a few minutes on two cores.
 - `full` injects each kind many times, for more than 500 faults in total.
+- `failures` injects the usual failures of a process or a machine. It is the default of `chaos compare`.
 - `readers` takes sixteen readers and four asynchronous workers through the events of an online service.
 - `soak` injects all kinds into one cluster, for a duration that the user chooses.
 """
@@ -59,6 +60,7 @@ OF_READERS = ("change_model",)
 KILL_LEADERS = 50
 REPETITIONS = 17
 SLICE = ("kill_leader", "kill_worker", "pause_leader", "transfer_storm")
+FAILURES = ("kill_leader", "kill_minority", "pause_leader", "kill_worker")
 
 SUITES: Mapping[str, FaultPlan] = {
     "slice": FaultPlan(
@@ -84,6 +86,13 @@ SUITES: Mapping[str, FaultPlan] = {
         faults=tuple(
             Entry(kind=kind, repetitions=KILL_LEADERS if kind == "kill_leader" else REPETITIONS) for kind in EVERY_KIND
         ),
+    ),
+    "failures": FaultPlan(
+        name="failures",
+        margin=4,
+        rest_s=(0.4, 0.6),
+        baseline_s=1.0,
+        faults=tuple(Entry(kind=kind) for kind in FAILURES),
     ),
     "readers": FaultPlan(
         name="readers",

@@ -31,7 +31,7 @@ def test_all_flag_errors_are_reported_together(capsys: pytest.CaptureFixture[str
         "--repetition", "3",
     )  # fmt: skip
     printed = "\n".join(lines)
-    assert "--suite 'quik': expected one of slice, quick, full, readers, soak; did you mean quick?" in printed
+    assert "--suite 'quik': expected one of slice, quick, full, failures, readers, soak; did you mean quick?" in printed
     assert "--seed '-1': expected an integer" in printed
     assert f"--out {tmp_path}: exists and is not an empty directory" in printed
     assert "'kil_leader' is not a kind of fault; did you mean kill_leader?" in printed

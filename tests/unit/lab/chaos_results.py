@@ -5,6 +5,9 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+from paramserver.lab.chaos.compare.cost import Assumptions
+from paramserver.lab.chaos.compare.settings import grouped
+from paramserver.lab.chaos.report.comparison import comparison
 from paramserver.lab.chaos.result import (
     Around,
     ChaosResult,
@@ -111,6 +114,13 @@ def result(**changes: Any) -> ChaosResult:
         skipped={},
     )
     return replace(plain, **changes)
+
+
+ASSUMED = Assumptions(failures_per_day=1, checkpoint_s=5, restart_s=60)
+
+
+def compared_page(runs: dict[str, ChaosResult]) -> str:
+    return comparison(grouped(runs), ASSUMED, {})
 
 
 GROWTH = Growth(

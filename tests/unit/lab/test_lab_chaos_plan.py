@@ -210,3 +210,15 @@ def test_no_break_space_is_named_in_the_error(tmp_path: Path) -> None:
 
 def parse_toml() -> FaultPlan:
     return parse(tomllib.loads(TOML))
+
+
+def test_a_plan_gets_one_server_per_replica_unless_it_sets_their_number() -> None:
+    def sizes(**keys: int) -> tuple[int, int]:
+        plan = parse({"version": 1, "faults": [{"kind": "kill_minority"}], **keys})
+        return plan.nodes, plan.replicas
+
+    assert [sizes(), sizes(nodes=5), sizes(replicas=5), sizes(nodes=7, replicas=5)] == [(3, 3), (5, 3), (5, 5), (7, 5)]
+    with pytest.raises(PlanError, match="5 replicas need at least 5 nodes, not 4"):
+        sizes(nodes=4, replicas=5)
+    with pytest.raises(PlanError, match="replicas: expected 3 or 5, received 1"):
+        sizes(replicas=1)

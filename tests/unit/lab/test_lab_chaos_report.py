@@ -12,11 +12,10 @@ import pytest
 
 from paramserver.cli import main
 from paramserver.lab.chaos.report import look, pictures
-from paramserver.lab.chaos.report.comparison import comparison
 from paramserver.lab.chaos.report.page import NO_PICTURES, Picture, page
 from paramserver.lab.chaos.report.write import write
 from paramserver.lab.chaos.result import ChaosResult, to_json
-from tests.unit.lab.chaos_results import GROWTH, fault, result
+from tests.unit.lab.chaos_results import GROWTH, compared_page, fault, result
 
 HOSTILE = "<script>alert(1)</script>\"'&<img src=x onerror=y>$\\frac{1}{2}$"
 
@@ -121,7 +120,7 @@ def test_the_chart_drops_only_at_a_stall(step_ms: int) -> None:
 def test_compared_runs_are_named_by_what_differs() -> None:
     def header(*flags: str) -> list[str]:
         runs = {f"{at}.json": result(loads={"servers": {"flags": one}}) for at, one in enumerate(flags)}
-        return re.findall(r"<th[^>]*>([^<]+)</th>", comparison(runs))[: len(flags)]
+        return re.findall(r"<th[^>]*>([^<]+)</th>", compared_page(runs))[: len(flags)]
 
     assert header("--groups 2 --protocol raft", "--groups 2 --protocol paxos") == ["protocol raft", "protocol paxos"]
     assert header("--heartbeat-ms=20", "") == ["heartbeat-ms 20", "heartbeat-ms default"]
@@ -184,15 +183,17 @@ def test_report_begins_with_the_most_expensive_faults_and_groups_rows_by_target(
 
 
 def test_report_command_compares_runs_side_by_side(tmp_path: Path) -> None:
-    """Each run gets a column, even if its path has a comma. A failed check replaces the stall."""
+    """Each run gets its rows, even if its path has a comma. A failed check appears next to the stall."""
     twice = result(faults=(fault(stall_ms=50.0), fault(stall_ms=70.0), fault(kind="delay", lost=1)))
     runs = {tmp_path / "125,60": twice, tmp_path / "125": result(), tmp_path / "<script>": hostile()}
     for path, one in runs.items():
         path.write_text(json.dumps(to_json(one)))
     assert main(["chaos", "report", "--html", str(tmp_path / "all.html"), *map(str, runs)]) == 0
     text = (tmp_path / "all.html").read_text()
-    assert re.search(r"kill_leader</td><td><b>70 ms</b> \(median of 2: 60\)[^<]*</td><td><b>42 ms</b> \(1 sample", text)
-    assert "delay</td><td><b class=bad>updates lost</b></td><td>not run</td>" in text
+    assert "125,60</td><td>2</td><td>60.0</td><td>-</td><td>70.0</td>" in text
+    assert "125</td><td>1</td><td>41.5</td>" in text
+    assert re.search(r"delay</th>.*125,60</td><td>1 of 1: updates lost</td>.*125</td><td>not run</td>", text)
     assert "differ in their workloads" in text
-    assert not {"script", "img"} & set(Tags(text).names)
+    assert "script" not in Tags(text).names
+    assert Tags(text).names.count("img") == 1
     assert main(["chaos", "report", *map(str, runs), "--html", str(tmp_path / "125")]) == 2

@@ -18,7 +18,6 @@ from paramserver.lab.chaos.kinds import During
 from paramserver.lab.chaos.nemesis import StageRun
 from paramserver.lab.chaos.observed import SCRIPT, Observed
 from paramserver.lab.chaos.plan import FaultPlan
-from paramserver.lab.chaos.report.comparison import comparison
 from paramserver.lab.chaos.report.page import page
 from paramserver.lab.chaos.report.pictures import recovered_ms
 from paramserver.lab.chaos.result import from_json, to_json
@@ -28,7 +27,7 @@ from paramserver.lab.chaos.suites import SUITES
 from paramserver.lab.chaos.table import markdown
 from paramserver.lab.scripts import resuming
 from paramserver.lab.scripts.script import Recording, Script
-from tests.unit.lab.chaos_results import result
+from tests.unit.lab.chaos_results import compared_page, result
 
 TRAIN = Script(("python", "train.py"), 1)
 INJECTED = {20: "kill_leader", 40: "kill_worker", 60: "pause_leader", 80: "kill_all"}
@@ -164,7 +163,12 @@ def test_every_report_states_why_the_weights_were_not_compared(judged, runs, ver
     found = judged(*runs)
     assert (found.verdict, found.summary.faults, found.summary.not_identical) == (verdict, 4, None)
     assert f'class="verdict {verdict}"' in page(found, ())
-    for text in (" ".join(chaos.lines(found)), markdown(found), page(found, ()), comparison({"a": found, "b": found})):
+    for text in (
+        " ".join(chaos.lines(found)),
+        markdown(found),
+        page(found, ()),
+        compared_page({"a": found, "b": found}),
+    ):
         assert why in text
         assert not any(claim in text for claim in ("nothing was lost", "| yes |", "<td>yes", "updates lost", "None"))
         assert ("not deterministic" in text) == (why == "not deterministic")

@@ -1,71 +1,74 @@
-"""Renders several chaos runs side by side as one HTML page."""
+"""Renders a comparison of chaos runs as one HTML page."""
 
 from __future__ import annotations
 
-import re
 from collections.abc import Mapping
 
-from paramserver.lab.chaos.overview import replication, script_of, stalls
+from paramserver.common.listing import counted
+from paramserver.lab.chaos import overview
+from paramserver.lab.chaos.compare import tables
+from paramserver.lab.chaos.compare.cost import Assumptions
+from paramserver.lab.chaos.compare.settings import DEFAULT, Comparison, Setting, workload_of
 from paramserver.lab.chaos.report import page
-from paramserver.lab.chaos.report.look import FINE, outcome
-from paramserver.lab.chaos.result import ChaosResult
-from paramserver.lab.chaos.targets import by_target
+from paramserver.lab.chaos.report.page import Picture
+from paramserver.lab.markup import html
+
+STALLS, COST = "stalls.svg", "cost.svg"
+VERDICTS = ("failed", "incomplete", "unverified", "passed")
+"""A setting gets the first of these verdicts that any of its runs has."""
 
 
-def comparison(runs: Mapping[str, ChaosResult]) -> str:
-    """Return the HTML document, with one column for each run. `runs` maps the name of a file to its result."""
-    facts, names = [{"file": file, **_facts(one)} for file, one in runs.items()], _names(runs)
-    parts = [page.table(("", *names), [[name, *(one[name] for one in facts)] for name in facts[0]], "facts")]
-    if len({repr(({**one.loads, "servers": {}}, one.machine)) for one in runs.values()}) > 1:
+def comparison(compared: Comparison, assumed: Assumptions, pictures: Mapping[str, Picture]) -> str:
+    """Return the HTML document. `pictures` has the charts by their file names."""
+    settings = compared.settings
+    rows: list[list[object]] = [[key, *(one.values.get(key, DEFAULT) for one in settings)] for key in compared.keys]
+    rows += [["runs", *(len(one.runs) for one in settings)], ["verdict", *map(_verdict, settings)]]
+    parts = [page.table(("", *(one.name for one in settings)), rows, "facts")]
+    if len(set(map(workload_of, settings))) > 1:
         parts.append("<p class=bad>The runs differ in their workloads or machines, which also affects the stalls.</p>")
-    rows: list[list[object]] = []
-    for target, kinds in by_target(fault.kind for one in runs.values() for fault in one.faults).items():
-        rows += [[target], *([kind, *(_cell(one, kind) for one in runs.values())] for kind in kinds)]
-    parts += ["<h2>Worst stall by kind of fault</h2>", page.table(("fault", *names), rows, "numbers")]
-    return page.document(f"Faults: {len(runs)} runs compared", parts)
+    parts += [page.picture(pictures[STALLS])] if STALLS in pictures else []
+    parts += [_table(tables.stalls(compared)), _table(tables.steps(compared))]
+    parts += [_table(tables.differences(compared))] * bool(compared.pairs())
+    parts += [_table(tables.costs(compared, assumed)), *([page.picture(pictures[COST])] if COST in pictures else [])]
+    parts += ["<h2>Every run</h2>", _runs(compared), "<h2>Common settings</h2>", _common(compared)]
+    runs = sum(len(one.runs) for one in compared.all)
+    return page.document(f"Faults: {counted(len(settings), 'setting')} compared in {counted(runs, 'run')}", parts)
 
 
-def _names(runs: Mapping[str, ChaosResult]) -> list[str]:
-    """Name each run by the settings in which the runs differ, or by its file if these do not tell all runs apart."""
-    settings = [_settings(one) for one in runs.values()]
-    keys = dict.fromkeys(key for one in settings for key in one)
-    differing = [key for key in keys if len({one.get(key) for one in settings}) > 1]
-    names = [", ".join(f"{key} {one.get(key, 'default')}".strip() for key in differing) for one in settings]
-    return names if len(set(names)) == len(names) else list(runs)
+def _verdict(setting: Setting) -> page.Raw:
+    worst = min(setting.runs.values(), key=lambda run: VERDICTS.index(run.verdict))
+    problems = [f"seed {seed}: {one}" for seed, run in setting.runs.items() for one in run.problems]
+    limits = [f"{overview.cause(worst)}."] * (worst.verdict in ("incomplete", "unverified")) + overview.unchecked(worst)
+    return page.Raw(
+        f'<p class="verdict {worst.verdict}">{worst.verdict}</p>'
+        f"<ul class=problems>{''.join(f'<li>{html(one)}</li>' for one in problems)}</ul>"
+        + "".join(f"<p class=note>{html(one)}</p>" for one in limits)
+    )
 
 
-def _settings(result: ChaosResult) -> dict[str, object]:
-    flags = re.findall(r"--([\w-]+)[ =]?((?!--)\S*)", str(result.loads.get("servers", {}).get("flags", "")))
-    return {
-        "durability": result.durability,
-        **dict(flags),
-        "paramserver": result.versions.get("paramserver"),
-        "workload": script_of(result) or result.suite,
-        "seed": result.seed,
-    }
+def _table(table: tables.Table) -> str:
+    notes = f"<p class=note>{html(' '.join(table.notes))}</p>"
+    bold = {one: page.Raw(f"<b>{one}</b>") for one in (tables.LONGER, tables.SHORTER)}
+    rows = [[bold.get(cell, cell) for cell in row] for row in table.rows]
+    return f"<h2>{html(table.title)}</h2>{page.table(table.head, rows, 'numbers')}{notes}"
 
 
-def _facts(result: ChaosResult) -> dict[str, object]:
-    return {
-        "verdict": page.Raw(page.badge(result) + page.problems(result)),
-        "most expensive faults": page.Raw(page.expensive(result)),
-        "bit-identical": page.identical([*result.faults, *result.stages]) if result.faults else page.DASH,
-        "step time without faults, ms": page.step_times(result.stages[0]) if result.stages else page.DASH,
-        **replication(result),
-        "command": page.code(result.command),
-        "versions": page.said(result.versions),
-        "machine": page.said(result.machine),
-    }
+def _runs(compared: Comparison) -> str:
+    runs = sorted(((run, one) for one in compared.all for run in one.runs.values()), key=lambda pair: pair[0].begun)
+    rows = [
+        [
+            run.begun, one.name, run.seed, run.verdict if run.plan.get("faults") or run.problems else page.DASH,
+            page.identical([*run.faults, *run.stages]) if run.faults else page.DASH,
+            *overview.replication(run).values(), one.files[run.seed],
+        ]
+        for run, one in runs
+    ]  # fmt: skip
+    head = ("started", "setting", "seed", "verdict", "bit-identical", *overview.replication(runs[0][0]), "file")
+    return page.table(head, rows, "numbers long")
 
 
-def _cell(result: ChaosResult, kind: str) -> object:
-    some = [one for one in result.faults if one.kind == kind]
-    if wrong := sorted({outcome(one) for one in some} - {FINE}):
-        return page.bad("; ".join(wrong))
-    if not some:
-        return "not run"
-    stall, recovery = stalls(one.stall_ms for one in some), stalls(one.recovery_stall_ms for one in some)
-    sample = f"median of {stall.n}: {page.ms(stall.p50)}" if stall.n > 1 else "1 sample"
-    # Equal values are one stall that lasted into the recovery.
-    later = "" if recovery.max == stall.max else f"; in recovery {page.ms(recovery.max)} ms"
-    return page.Raw(f"<b>{page.ms(stall.max)} ms</b> ({sample}){later}")
+def _common(compared: Comparison) -> str:
+    first = compared.all[0]
+    commands = dict.fromkeys(run.command for one in compared.all for run in one.runs.values())
+    common = {key: value for key, value in first.values.items() if key not in compared.keys}
+    return page.table((), [*(["command", page.code(one)] for one in commands), *common.items()], "facts long")
