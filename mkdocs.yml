@@ -75,6 +75,7 @@ nav:
           - guide/locks.md
   - Fault benchmark:
       - faults.md
+      - compare.md
   - Tables, streams and serving:
       - "Tutorial: learn from a stream": tutorial-online.md
       - guide/tables.md

@@ -17,6 +17,7 @@ from pathlib import Path
 from benchmarks import export, gallery, report
 from benchmarks.clients import report as clients
 from benchmarks.common.results import stored
+from benchmarks.faults import compare, random_kills
 from benchmarks.faults import report as faults
 from benchmarks.faults.peers import report as peers
 from benchmarks.headline import figures, table
@@ -55,6 +56,9 @@ BLOCKS: dict[str, Callable[[], str]] = {
     "clients": lambda: clients.rates(stored("clients")),
     "previous-release": table.previous_release,
     "failover": faults.failover,
+    "compared-stalls": compare.stalls,
+    "compared-costs": compare.costs,
+    "random-kills": lambda: random_kills.table(stored("random_kills")),
     "peers": lambda: peers.page(stored("faults_peers"), stored("faults_ours")),
     "network-servers": sizing.table,
     "codecs": lambda: report.codecs(stored("codecs")),
