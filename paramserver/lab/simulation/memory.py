@@ -12,12 +12,14 @@ from __future__ import annotations
 
 import random
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
 
 from paramserver.consensus.core.interface import GroupId, Status
+from paramserver.consensus.runtime.options import RuntimeOptions
+from paramserver.consensus.simulation.case import Case
 from paramserver.consensus.simulation.cluster import Cluster
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.numerics.types import Flat
@@ -37,6 +39,15 @@ class MemoryFlip:
     at_ms: int
     group: GroupId
     leads: bool
+
+
+def with_whole_log(case: Case) -> Case:
+    """Keep as much of the log as a real server does, which is all of it in a simulation.
+
+    With the few bytes that a case draws, a replica that misses one entry after a flip would need a snapshot.
+    """
+    runtime = replace(case.options.runtime, keep_bytes_max=RuntimeOptions().keep_bytes_max)
+    return replace(case, options=replace(case.options, runtime=runtime))
 
 
 @dataclass(slots=True)

@@ -28,7 +28,7 @@ from paramserver.consensus.simulation.report import Report
 from paramserver.consensus.simulation.schedule import stream
 from paramserver.lab.simulation.calls import Call, Caller, SimulatedNetwork, SimulatedPushCall, node_of, unavailable
 from paramserver.lab.simulation.course import Course
-from paramserver.lab.simulation.memory import MemoryFlip, WrongMemory
+from paramserver.lab.simulation.memory import MemoryFlip, WrongMemory, with_whole_log
 from paramserver.lab.simulation.reference import Training
 from paramserver.lab.simulation.system import SystemLoad, draw_system_case, run_load
 from paramserver.lab.simulation.worker import SimulatedWorker
@@ -182,6 +182,8 @@ def draw_case(seed: int, *, nodes: int | None = None) -> Case:
 
 def run_case(case: Case, flips: Sequence[MemoryFlip] = ()) -> Report:
     """Run the training workload. The same case always gives the same report and trace hash."""
+    if flips:
+        case = with_whole_log(case)
     return run_load(case, TrainingLoad(seed=case.seed, load_ms=case.options.load_ms, flips=flips))
 
 
