@@ -12,7 +12,7 @@ from paramserver.common.errors import Reason
 from paramserver.lab.simulation.campaign import COUNTING, ELASTIC, RECIPE, SYSTEM, TABLES, run_one
 from paramserver.server.shard.leader.admission import ModelPushes
 from paramserver.server.shard.leader.streams import StreamState
-from paramserver.worker.push.engine import Engine
+from paramserver.worker.push.rank_streams import RankStreams
 from tests.simulation.seeds import run_until
 
 CASES = {
@@ -27,7 +27,7 @@ CASES = {
 def watch(monkeypatch):
     """Return a counter of what view changes do to streams whose lease did not change."""
     counts, views = Counter(), {}
-    changed, resolve = ModelPushes.changed, Engine.resolve
+    changed, resolve = ModelPushes.changed, RankStreams.resolve
 
     def counting(self):
         streams = list(self.streams.values())
@@ -44,7 +44,7 @@ def watch(monkeypatch):
         return await resolve(self, hello, rejection)
 
     monkeypatch.setattr(ModelPushes, "changed", counting)
-    monkeypatch.setattr(Engine, "resolve", resolving)
+    monkeypatch.setattr(RankStreams, "resolve", resolving)
     return counts
 
 

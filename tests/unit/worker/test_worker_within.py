@@ -18,7 +18,7 @@ class CheckedAfterItsDeadline(Budget):
     is_fixed = renews = True
 
     def __init__(self):
-        self.timeout_s, self._what, self._clock, self.recovery = 0.01, "the call", time.monotonic, None
+        self.timeout_s, self.what, self._clock, self.recovery = 0.01, "the call", time.monotonic, None
         self._began_s = self._progress_s = time.monotonic()
         self.peers = None
 
