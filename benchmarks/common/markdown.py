@@ -27,6 +27,7 @@ def source(result: dict[str, Any]) -> str:
     machine, versions = result["machine"], result["versions"] | result.get("peers", {})
     others = "".join(f", {name} {version}" for name, version in versions.items() if name not in ("python", *PACKAGES))
     command = re.sub(r" --out \S+", "", result["command"])
+    command = re.sub(r"(?<= )[0-9a-f]{8}(?= )", "COMMIT", command)  # Only the changelog names the commits of releases.
     measured = f"paramserver {versions['paramserver']}, {machine['cpu']}, {machine['cores']} cores"
     return f"Source: `{command}` ({measured}{others}).{disturbance([result])}"
 
