@@ -4,6 +4,7 @@ import pytest
 
 from paramserver.worker.pull.puller import PullTarget
 from paramserver.worker.push.asynchronous import AsyncEngine
+from paramserver.worker.reader import Reader
 
 NAME = "pull_ignores_clocks"
 HAZARD = "39: a pull misses the rank's own pushes, or exceeds the staleness (Y3)"
@@ -14,3 +15,4 @@ CAUGHT_BY = [
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(AsyncEngine, "_want", lambda self, *_: PullTarget())
+    monkeypatch.setattr(Reader, "note_seen", lambda self, got: None)  # The version of a push would be a floor too.
