@@ -9,13 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from paramserver.lab.cluster import Cluster, wait_for
+from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
 from tests.process.jobs import job_of
 from tests.process.small import SMALL
 
 RANKS = 3
 COMPUTE_S = 0.06
 WITHIN_S = 30
+TIMEOUTS = ("--election-timeout-ms", "4000", "--heartbeat-ms", "200")
 
 
 class Job:
@@ -51,14 +52,14 @@ class Job:
 
     @contextlib.contextmanager
     def starved_servers(self):
-        """Let the servers run for 3 ms in every 100 ms, as a container's CPU limit would."""
+        """Let the servers run for 15 ms in every 200 ms, as a container's CPU limit would."""
         ended = threading.Event()
 
         def throttle():
-            while not ended.wait(0.003):
+            while not ended.wait(0.015):
                 for node in self._cluster.addresses:
                     self._cluster.pause(node)
-                time.sleep(0.097)
+                time.sleep(0.185)
                 for node in self._cluster.addresses:
                     self._cluster.resume(node)
 
@@ -86,7 +87,9 @@ class Job:
 @pytest.mark.long
 @pytest.mark.timeout(300)
 def test_the_verdict_names_each_planted_cause(tmp_path):
-    with Cluster(folder=tmp_path, options=SMALL, faults=True) as cluster:
+    """With the default timeouts, starved servers on a busy machine would keep electing leaders, and make no step."""
+    options = ServerOptions(flags=(*SMALL.flags, *TIMEOUTS, "--groups", "1"))
+    with Cluster(folder=tmp_path, options=options, faults=True) as cluster:
         cluster.await_leaders([0])
         job = Job(cluster)
         with job.slow_worker(2, compute_s=3 * COMPUTE_S):

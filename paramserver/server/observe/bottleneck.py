@@ -18,6 +18,8 @@ STRAGGLER_SHARE = 0.2
 """A rank is a straggler if the others wait for it during this share of a step."""
 EXCHANGE_SHARE = 0.4
 """The exchange with the servers, or waiting in general, limits a job if it takes this share of a step."""
+COMPUTING_SHARE = 0.5
+"""A job that computes for a smaller share of a step is not balanced, even if no other part reaches its own limit."""
 CPU_WAITING = 0.3
 """A server is starved if it waits for a core during this share of the time."""
 CPU_CORES = 0.8
@@ -72,12 +74,13 @@ def bottleneck_of(job: JobReport, nodes: Sequence[NodeReport]) -> Bottleneck:
     exchange = (times.sending + times.committing + times.receiving) / times.step
     if (straggler := _straggler(job, times)) is not None:
         return straggler
-    if exchange >= EXCHANGE_SHARE:
+    waiting, computing = times.waiting / times.step, times.computing / times.step
+    if exchange >= EXCHANGE_SHARE or (computing < COMPUTING_SHARE and exchange >= waiting):
         return _of_exchange(times, nodes)
-    if (waiting := times.waiting / times.step) >= EXCHANGE_SHARE:
+    if waiting >= EXCHANGE_SHARE or computing < COMPUTING_SHARE:
         text = f"different ranks are late in different steps, so waiting takes {waiting:.0%} of a step"
         return _starved(nodes) or Bottleneck("uneven", f"{text}; even out the batches, or train asynchronously")
-    return Bottleneck("balanced", f"the job is balanced: computing takes {times.computing / times.step:.0%} of a step")
+    return Bottleneck("balanced", f"the job is balanced: computing takes {computing:.0%} of a step")
 
 
 # --- a slow rank

@@ -1,5 +1,6 @@
 """Opens a page in a headless Chromium."""
 
+import itertools
 import subprocess
 import tempfile
 from html.parser import HTMLParser
@@ -34,3 +35,9 @@ class Page(HTMLParser):
 
     def attributes(self, tag: str, name: str) -> list[str | None]:
         return [attributes.get(name) for kind, attributes in self.elements if kind == tag]
+
+    def rows_of(self, table: str) -> list[str | None]:
+        """Return the class of each row of the table that has this class."""
+        following = self.elements[self.elements.index(("table", {"class": table})) + 1 :]
+        inside = itertools.takewhile(lambda element: element[0] != "table", following)
+        return [attributes.get("class") for kind, attributes in inside if kind == "tr"]

@@ -34,7 +34,7 @@ def test_the_page_shows_the_straggler_the_parts_of_a_step_and_the_loss(cluster, 
     assert any(text.startswith(f"rank {slow} on ") and "computes slowly" in text for text in page.texts)
     assert {"computing", "sending", "waiting for other ranks", "committing", "receiving"} <= set(page.texts)
     assert "loss" in page.attributes("svg", "aria-label")
-    _, *rows = page.attributes("tr", "class")
+    _, *rows = page.rows_of("ranks")
     assert rows == ([None, "blamed"] if ranks == 2 else ["blamed"] + [None] * (RANKS_SHOWN - 1))
     assert any(text.startswith(f"the worst {RANKS_SHOWN} of 64 ranks") for text in page.texts) == (ranks == 64)
     assert any(text.startswith("job: rank") and "joined" in text for text in page.texts)
