@@ -220,7 +220,7 @@ def test_a_failing_story_shrinks_to_the_event_that_it_needs(monkeypatch):
 
 
 def test_a_sweep_prints_its_verdict_and_a_command_that_reproduces_the_failure(monkeypatch, capsys):
-    monkeypatch.setattr(run, "draw_story", lambda _: story())
+    monkeypatch.setattr(run, "story_of", lambda _: story())
     sweep = ["sim", "run", "--kind", "online", "--seeds", "7:8", "--nodes", "1", "--protocol", "paxos", "--no-shrink"]
     assert main(sweep) == 0
     *_, waivers, verdict, summary = capsys.readouterr().out.splitlines()

@@ -164,7 +164,6 @@ def test_server_logs_once_and_recovers_when_out_of_file_descriptors(
 
     async def work() -> None:
         async with serving() as (_, port):
-            monkeypatch.setattr(http, "ACCEPT_PAUSE_S", 0.01, raising=False)
             monkeypatch.setattr(socket.socket, "accept", raise_emfile)
             reader, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.write(b"GET /healthz HTTP/1.1\r\n\r\n")
