@@ -206,4 +206,5 @@ def test_help_lists_each_command_once_under_a_heading(capsys):
 
 def test_help_of_a_family_lists_its_commands_from_all_headings(capsys):
     assert entry.run(["cluster", "--help"]) == 0
-    assert re.findall(r"^  (cluster \w+)", capsys.readouterr().out, re.MULTILINE) == ["cluster init", "cluster open"]
+    listed = re.findall(r"^  (cluster \w+)", capsys.readouterr().out, re.MULTILINE)
+    assert listed == ["cluster init", "cluster open", "cluster replicas"]
