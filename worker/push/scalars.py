@@ -13,6 +13,7 @@ from typing import Any
 from paramserver.common.listing import shortened
 from paramserver.errors import InvalidArgument
 from paramserver.wire.job_reports import POINTS_MAX, SCALARS_MAX, TEXT_CHARACTERS_MAX, Point, Series, thinned
+from paramserver.worker.device.caller import on_host_if_cupy
 
 
 class Scalars:
@@ -75,6 +76,7 @@ _EXAMPLE = 'pass scalars={"loss": loss}'
 
 
 def _number(name: object, value: Any) -> float:
+    value = on_host_if_cupy(value, "scalars")
     try:
         return float((value.item() if hasattr(value, "item") else value) + 0.0)
     except (TypeError, ValueError, RuntimeError, OverflowError):

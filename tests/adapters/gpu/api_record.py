@@ -14,7 +14,7 @@ WITHOUT_ARRAYS = """
     Ftrl GradientCodec Handover Loaded Lock Mode Model ModelSpec ModelSummary Momentum Network NonFinite OptimizerSpec
     ParameterServerError Position Problem Progress Published Pushed RMSprop Reduction Round Rounds Route RowOptimizer
     RowwiseAdagrad Saved SessionPlace Sgd Spec TableSpec Tables TensorSpec Tls Totals
-    Batch Offsets Source range
+    Batch Offsets Source StepTimes range
 """
 """The names in annotations that are no array and contain none. Any other name counts as an array."""
 

@@ -9,12 +9,14 @@ import inspect
 import itertools
 from collections import UserDict
 from typing import NamedTuple
+from unittest import mock
 
 import numpy as np
 
 import paramserver
 from paramserver import aio
 from paramserver.errors import NotFound
+from paramserver.worker.push.scalars import Scalars
 
 SHAPES = {"w": (3, 4), "b": (5,), "scale": ()}
 SGD = paramserver.sgd(0.3)
@@ -280,6 +282,37 @@ def several_pulls_at_once(s):
 def gather(s):
     model = s.open()
     return s.done(model.gather({"keys": s.arrays.keys(KEYS), "counts": [s.arrays.keys(7) for _ in s.shapes()]}, step=0))
+
+
+@contextlib.contextmanager
+def recorded_scalars():
+    """Yield the scalars of each finished step. The servers receive them only with the next report."""
+    recorded = []
+    with mock.patch.object(Scalars, "add", lambda _, step, scalars: recorded.append(scalars["loss"].hex())):
+        yield recorded
+    assert recorded
+
+
+@door("Model.push(scalars) Model.push_pull(scalars) Model.begin(scalars)")
+def scalars(s):
+    model = s.open()
+    with recorded_scalars() as recorded:
+        for seed, push in enumerate((model.push, model.push_pull)):
+            s.done(push(s.on_host(), scalars={"loss": s.arrays.floats(values((), seed))}))
+        handover = s.done(model.begin(scalars={"loss": s.arrays.floats(values((1,), 2))}))
+        for name, gradient in s.on_host().items():
+            handover.put(name, gradient)
+        s.done(handover.finish())
+    return recorded
+
+
+@door("Link.push_pull(scalars)", has_aio=False)
+def scalars_of_a_link(s):
+    with s.arrays.selected():
+        link = s.link = paramserver.Link(s.open(), s.arrays.xp.__name__)
+    with recorded_scalars() as recorded:
+        link.push_pull(s.tensors(), scalars={"loss": s.arrays.floats(values(()))}).result()
+    return recorded
 
 
 @door("Model.track(objects)")
