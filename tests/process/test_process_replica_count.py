@@ -18,8 +18,8 @@ from paramserver.v1.reader_pb2_grpc import ReaderStub
 from tests.compat.archives import environment_of
 from tests.process.membership_helpers import nodes_by_group, run_command
 from tests.process.online_helpers import table
-from tests.process.test_process_upgrade import start_upgraded, stop
 from tests.process.training import PATIENT_S, STABLE_OPTIONS, Training
+from tests.process.upgrades import start_upgraded, stop
 
 pytestmark = pytest.mark.timeout(300)
 

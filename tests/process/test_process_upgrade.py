@@ -22,6 +22,7 @@ from tests.compat.archives import UNPACKED, environment_of, previous_release
 from tests.process import counting_worker
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
+from tests.process.upgrades import start_upgraded, stop
 
 STEPS = 28
 STAGE = 4
@@ -142,18 +143,6 @@ def test_a_rolling_upgrade_moves_nothing_in_a_well_placed_cluster(tmp_path: Path
         cluster.kill(6)
         cluster.wait_for(lambda: "moving the replicas of node 6" in logs_of(cluster), "the repair", 120)
         assert set(re.findall(r"healing: (moving .* node \d)", logs_of(cluster))) == {"moving the replicas of node 6"}
-
-
-def stop(cluster: Cluster, node: int) -> None:
-    healthy = cluster.command("health", "--wait", "100", "--without", str(node), timeout_s=200)
-    assert healthy.returncode == 0, healthy.stdout + healthy.stderr
-    assert cluster.servers[node].terminate(60) == 0
-
-
-def start_upgraded(cluster: Cluster, node: int) -> None:
-    replaced = cluster.servers[node]
-    cluster.servers[node] = Child(replaced.name, replaced.command, replaced.log)
-    cluster.start_server(node)
 
 
 def replicas_of(cluster: Cluster) -> dict[int, set[int]]:

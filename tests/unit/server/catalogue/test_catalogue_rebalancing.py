@@ -3,15 +3,13 @@
 import asyncio
 import re
 from collections import Counter
-from unittest.mock import Mock
 
 import pytest
 
 import paramserver
-from paramserver.common.errors import Reason, Refusal
+from paramserver.common.errors import Refusal
 from paramserver.consensus.core.interface import Configuration
 from paramserver.server.calls.limits import Limits
-from paramserver.server.catalogue.commands import CommandEnvelope, CreateModel
 from paramserver.server.catalogue.models.admission import MemoryAdmission
 from paramserver.server.catalogue.models.sharding import ShardingRule
 from paramserver.server.catalogue.placement.administration import (
@@ -26,71 +24,15 @@ from paramserver.server.catalogue.placement.records import Reshape
 from paramserver.server.catalogue.placement.replica_moves import TARGET_PATIENCE_S
 from paramserver.server.rpc.stream_capacity import StreamCapacity
 from tests.unit import skipping
-from tests.unit.server.catalogue.healing_helpers import committer, leading
-from tests.unit.server.catalogue.shape import SECRET, FakeCluster
+from tests.unit.server.catalogue.operator_requests import GB, administration, create, dense, finish, rejected, request
+from tests.unit.server.catalogue.shape import FakeCluster
 from tests.unit.server.shard.kit import model_spec
-
-GB = 10**9
 
 
 def cluster_of(nodes, groups=0, added=()):
     cluster = FakeCluster(nodes, groups)
     cluster.reshape(Reshape("add", tuple(map(cluster.start, added))))
     return cluster
-
-
-def dense(name, gigabytes):
-    """An AdamW model whose three replicas need that much memory each."""
-    return paramserver.Spec({"w": (int(gigabytes * GB) // 20,)}, paramserver.adamw(0.1)).named(name)
-
-
-def create(cluster, spec):
-    cluster.sequence += 1
-    assert cluster.apply(CommandEnvelope(CreateModel(spec), cluster.session, cluster.sequence, SECRET)).ok
-
-
-def administration(cluster):
-    return Administration(cluster.machine, cluster, cluster.mover(), b"c")
-
-
-async def request(cluster, admin, wanted, healer=None):
-    while True:
-        try:
-            return (await admin.execute(wanted, committer(cluster, healer or Mock())))[0]
-        except Refusal as refusal:
-            if refusal.reason is not Reason.NOT_READY:
-                raise
-            await asyncio.sleep(0.1)
-
-
-def finish(cluster, *wanted, requests=200):
-    """Run the requests concurrently until they are complete, or interrupt them after that many rounds."""
-
-    async def repeat(admin, healer, change):
-        for _ in range(requests):
-            actions = await request(cluster, admin, change, healer)
-            await asyncio.sleep(1)
-            if actions.progress is None or actions.progress.settled:
-                return True
-        return False
-
-    async def scenario():
-        admin = administration(cluster)
-        with leading(cluster, admin) as healer:
-            finished.extend(await asyncio.gather(*(repeat(admin, healer, change) for change in wanted)))
-
-    finished = []
-    skipping.run(scenario())
-    return all(finished)
-
-
-def rejected(cluster, wanted):
-    """Check that planning the request fails and changes nothing. Return the error message and hint."""
-    before = cluster.placement
-    with pytest.raises(Refusal) as caught:
-        asyncio.run(administration(cluster).decide(wanted))
-    assert cluster.placement == before
-    return f"{caught.value.message} ({caught.value.hint})"
 
 
 def leaders(cluster):

@@ -14,7 +14,7 @@ from paramserver.server.catalogue.placement.replica_count import SetReplicas, co
 from tests.unit import skipping
 from tests.unit.server.catalogue.healing_helpers import cluster_of, committer, leading
 from tests.unit.server.catalogue.logs import snapshot_of
-from tests.unit.server.catalogue.test_catalogue_rebalancing import GB, create, dense, finish, rejected
+from tests.unit.server.catalogue.operator_requests import GB, create, dense, finish, rejected
 
 STORED = Path(__file__).parents[3] / "compat" / "catalogue-8-replicas.snapshot"
 
