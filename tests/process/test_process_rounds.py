@@ -156,7 +156,7 @@ def test_round_completes_without_member_that_cannot_push(cluster: Cluster, monke
             raise Refusal.from_detail("UNAVAILABLE", "no way", None)
 
         with monkeypatch.context() as patched:
-            patched.setattr(cut_off._engine._network, "push", push)
+            patched.setattr(cut_off._engine.reader.network, "push", push)
             late = cut_off.contribute({"w": zeros["w"] + 5}, timeout=60)
             counted = healthy.contribute({"w": zeros["w"] + 1}, timeout=60).result()
         missed = late.result()
