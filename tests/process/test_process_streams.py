@@ -43,6 +43,7 @@ def test_the_asyncio_client_counts_a_kafka_topic_across_a_break_and_a_cancellati
                 await push(model, list(map(int, batch)))
             with pytest.raises(TimeoutError):
                 await asyncio.wait_for(anext(batches := model.stream(source)), 0.2)
+            await model.wait()  # The loop may have begun an empty step.
             await push(model, [])
             assert [batch async for batch in batches] == []
 

@@ -435,6 +435,9 @@ class Model:
     ) -> AsyncIterator[Batch]:
         """Iterate over the batches of a stream with `async for`, and await one push per batch.
 
+        The loop takes an empty step of its own if it has only a position to store. If you cancel the loop and then
+        push outside of one, first await `wait`, as after any cancelled step.
+
         It takes the same arguments and raises the same errors as [`paramserver.Model.stream`][].
         """
         loop = StreamLoop(self._handle, self._steps, source, batch_size, max_wait, follow, skip_expired, start)
