@@ -1,4 +1,4 @@
-# Every target sets up its own environment. You need Python 3.11 or later, make and a C compiler.
+# Every target sets up its own environment. You need Python 3.14 or later, make and a C compiler.
 SHELL := /bin/bash
 PYTHON ?= python3
 BIN := .venv/bin
@@ -36,7 +36,7 @@ demo-cupy: $(CUPY_ENV) ## Run the demo with CuPy workers, on a GPU or else on a 
 
 env = .venv-$(1)/.installed
 define install-group
-@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("Python 3.11 or later is required: make PYTHON=python3.12")'
+@$(PYTHON) -c 'import sys; sys.version_info >= (3, 14) or sys.exit("Python 3.14 or later is required: make PYTHON=python3.14")'
 @$(PYTHON) tools/environments.py install $(1) $(@D)
 endef
 
@@ -49,7 +49,7 @@ endef
 	@$(BIN)/python -c 'import paramserver.server.process, paramserver.worker.bundled.training.train, numpy.random, rich.live'
 
 install: .venv/.installed ## Set up .venv for the demo, the core tests and the benchmarks
-install-ci: $(foreach one,torch jax flower newest-python docs softgpu,$(call env,$(one))) ## Set up the other environments of CI
+install-ci: $(foreach one,torch cuda jax flower newest-python docs softgpu,$(call env,$(one))) ## Set up the other environments of CI
 	@# The import compiles these libraries once. Otherwise, the processes of three targets would all do so at the same time.
 	@.venv-torch/bin/python -c 'import torch._dynamo, torch.distributed.fsdp, transformers.trainer, lightning, datasets'
 install-peers: install $(call env,peers) ## Set up the systems that the benchmarks compare with
@@ -92,7 +92,7 @@ test: install ## Run lint, the quick tests, and the README's cluster, client and
 test-slow: install install-node $(call env,protoc) ## Run all other core tests, except the long ones
 	@tools/test.sh slow
 
-test-long: install $(foreach one,torch jax flower newest-python lock $(SOFTGPU),$(call env,$(one))) ## Run the complete sweeps, of which CI runs samples; resumes on the same commit
+test-long: install $(foreach one,torch cuda jax flower newest-python lock $(SOFTGPU),$(call env,$(one))) ## Run the complete sweeps, of which CI runs samples; resumes on the same commit
 	@$(BIN)/python -m tools.long_tests $(addprefix long-,core torch jax flower newest-python gpu cuda)
 
 # The parts of test-long. Each runs pytest once. tools/long_tests.py sets OMIT_PASSED to the options that resume a part.
@@ -110,7 +110,7 @@ long-newest-python:
 long-gpu:
 	@$(call cupy-pytest,$(ON_SOFTGPU) python,cupy and long) $(OMIT_PASSED)
 long-cuda:
-	@PARAMSERVER_TEST_CUDA=1 $(call pytest,.venv-torch/bin/python,cuda torch frameworks,-m 'cuda and long') $(OMIT_PASSED)
+	@PARAMSERVER_TEST_CUDA=1 $(call pytest,.venv-cuda/bin/python,cuda torch frameworks,-m 'cuda and long') $(OMIT_PASSED)
 
 mutants: install $(call env,torch) $(call env,softgpu) ## Reintroduce each known bug, and check that a test fails
 	@$(BIN)/python -m tests.mutations.runner $(ARGS)
@@ -131,8 +131,8 @@ test-torch: $(call env,torch) ## Test the PyTorch adapter, and Keras on PyTorch
 test-frameworks: $(call env,torch) ## Test the Transformers, Lightning and Accelerate integrations
 	@PRELOAD=transformers.trainer $(call pytest,.venv-torch/bin/python,frameworks,$(PARALLEL))
 
-test-cuda: $(if $(CUDA_PYTHON),,$(call env,torch)) ## Run the main PyTorch tests on real or simulated GPUs; CUDA_PYTHON selects a Python
-	@PARAMSERVER_TEST_CUDA=1 $(call pytest,$(or $(CUDA_PYTHON),.venv-torch/bin/python),cuda torch frameworks,-m 'cuda and not long')
+test-cuda: $(if $(CUDA_PYTHON),,$(call env,cuda)) ## Run the main PyTorch tests on simulated GPUs, or on real ones with CUDA_PYTHON; needs conda
+	@PARAMSERVER_TEST_CUDA=1 $(call pytest,$(or $(CUDA_PYTHON),.venv-cuda/bin/python),cuda torch frameworks,-m 'cuda and not long')
 
 RESUME_TESTS = $(addprefix torch/test_torch_,boundaries.py iterations.py run_endings.py run_resuming.py run_results.py) frameworks/test_run_grammar.py
 TLS_TESTS = ../unit/consensus/transport/test_transport_tls.py
@@ -195,7 +195,7 @@ test-sanitizers: install ## Fuzz the C extension under AddressSanitizer and Unde
 test-stub-range: install ## Run the stubs on the oldest and newest protobuf and grpcio
 	@tools/stub_range.sh $(PYTHON)
 
-test-wheels: ## Run each Python's wheel on the other Pythons, as in PYTHONS="python3.11 python3.15"
+test-wheels: ## Run each Python's wheel on the other Pythons, as in PYTHONS="python3.14 python3.15"
 	@tools/wheel_range.sh $(PYTHONS)
 
 # --- Generated files

@@ -28,8 +28,12 @@ GROUPS = tomllib.loads(PROJECT.read_text())["dependency-groups"]
 ENVIRONMENTS = [name for name in GROUPS if not name.startswith("with-") and not name.endswith("-no-deps")]
 OF_A_TORCH_BUILD = ("cuda-", "nvidia-", "triton")
 """Each build of PyTorch requires other versions of these packages, so its environments do not lock them."""
-FROM_CONDA = {"newest-python": ("python=3.14", "pip", "pytorch-cpu=2.10", "libblas=*=*openblas")}
-"""The environments that have a Python of their own. This is the newest one for which conda-forge builds PyTorch."""
+FROM_CONDA = {
+    # Only a CPU build of PyTorch can simulate a GPU. This is conda-forge's newest for this Python, and PyPI has none.
+    "cuda": ("python=3.14", "pip", "pytorch-cpu=2.10", "libblas=*=*openblas"),
+    "newest-python": ("python=3.15", "pip"),
+}
+"""The environments that have a Python of their own."""
 
 
 def requirements(group: str) -> list[str]:
@@ -49,9 +53,6 @@ def _pip_requirements(group: str) -> str:
 def _create(group: str, directory: Path) -> None:
     if group not in FROM_CONDA:
         subprocess.run([sys.executable, "-m", "venv", directory], check=True)
-        # The pip that comes with Python 3.11 takes much longer to read the index pages of large projects.
-        upgrade = ["install", "-q", "--disable-pip-version-check", "pip>=25,<27"]
-        subprocess.run([directory / "bin/python", "-m", "pip", *upgrade], check=True)
     elif conda := next(filter(None, map(shutil.which, ("micromamba", "mamba", "conda"))), None):
         command = [conda, "create", "-qy", "-p", directory, "--override-channels", "-c", "conda-forge"]
         subprocess.run([*command, *FROM_CONDA[group]], check=True)
@@ -82,7 +83,7 @@ def install(group: str, directory: Path) -> None:
 def lock(*, upgrade: bool) -> None:
     """Resolve each group for every supported Python. Locked versions are kept where possible, unless `upgrade`."""
     previous = {} if upgrade else locked()
-    command = [sys.executable, "-m", "uv", "pip", "compile", "-", "--quiet", "--universal", "--python-version", "3.11"]
+    command = [sys.executable, "-m", "uv", "pip", "compile", "-", "--quiet", "--universal", "--python-version", "3.14"]
     command += ["--no-header", "--no-annotate", "--no-emit-package", "paramserver"]
     text = "# The versions in each development environment. Generated from pyproject.toml by `make lock`.\n"
     with tempfile.TemporaryDirectory() as directory:

@@ -27,7 +27,7 @@ class KernelsHook(BuildHookInterface):
             builder["build"]()
         elif binary := builder["build"](Path(self.scratch.name)):
             platform = sysconfig.get_platform().replace("-", "_").replace(".", "_")
-            build_data.update(pure_python=False, tag=f"cp311-abi3-{platform}")
+            build_data.update(pure_python=False, tag=f"cp314-abi3-{platform}")
             build_data["force_include"][str(binary)] = f"{PACKAGE}/{binary.name}"
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:

@@ -1,6 +1,6 @@
 """Generate the protobuf and gRPC stubs from proto/, or check that the committed stubs are up to date.
 
-Runs in .venv-protoc (tools/protoc-requirements.txt):
+Runs in .venv-protoc:
 
     python tools/protos.py write          write the stubs into their packages
     python tools/protos.py check          exit 1 and name the files that differ
@@ -23,7 +23,7 @@ from grpc_tools import protoc
 
 ROOT = Path(__file__).resolve().parent.parent
 PROTO = ROOT / "proto"
-GENERATOR = "1.62.3"  # of grpcio-tools; as in protoc-requirements.txt
+GENERATOR = "1.75.1"  # of grpcio-tools; as in pyproject.toml
 SUFFIXES = ("_pb2.py", "_pb2.pyi", "_pb2_grpc.py", "_pb2_grpc.pyi")
 
 
@@ -114,7 +114,7 @@ def main() -> int:
     if arguments.action == "check":
         return check()
     if not arguments.any_generator and importlib.metadata.version("grpcio-tools") != GENERATOR:
-        sys.exit(f"stubs are written with grpcio-tools {GENERATOR}, which needs Python 3.11 or 3.12")
+        sys.exit(f"stubs are written with grpcio-tools {GENERATOR}, which needs Python 3.14")
     for stale in committed_stubs():
         with contextlib.suppress(FileNotFoundError):
             (ROOT / stale).unlink()

@@ -24,7 +24,7 @@ runtime = "runc"
 cgroup_manager = "cgroupfs"
 events_logger = "none"
 END
-BASE=docker.io/library/python:3.12
+BASE=docker.io/library/python:3.15
 import() { tar -C "$root" --exclude=./var/cache/apt --exclude=./var/lib/apt/lists -c . | podman import -q --change 'ENV PATH=/usr/sbin:/usr/bin' - "$1"; }
 build() { podman build -q --pull-never --network host --ulimit nofile=4096:4096 --ulimit nproc=4096:4096 "$@"; }
 release() { (cd "$1" && build --ignorefile deploy/Containerfile.dockerignore -t "$2" -f deploy/Containerfile .); }

@@ -4,7 +4,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 if [ $# -lt 2 ]; then
-    echo 'name the oldest and the newest Python: make test-wheels PYTHONS="python3.11 python3.15"' >&2
+    echo 'name the oldest and the newest Python: make test-wheels PYTHONS="python3.14 python3.15"' >&2
     exit 2
 fi
 directory=$(mktemp -d)

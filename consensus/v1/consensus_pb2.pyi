@@ -5,1080 +5,1231 @@ The wire format between replicas, version 1. Frames are sent on dedicated connec
 prefix, a serialized Header, and the entry payloads or snapshot bytes in header order (docs/formats.md).
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import typing
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+import builtins as _builtins
+import sys
+import typing as _typing
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
+else:
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-@typing.final
-class IntroduceRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-    @typing.final
-    class KnownAnswersEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class IntroduceRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.bytes
+    @_typing.final
+    class KnownAnswersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bytes
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.bytes = ...,
+            key: _builtins.str = ...,
+            value: _builtins.bytes = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class RunsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class RunsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.int
-        value: builtins.bytes
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.bytes
         def __init__(
             self,
             *,
-            key: builtins.int = ...,
-            value: builtins.bytes = ...,
+            key: _builtins.int = ...,
+            value: _builtins.bytes = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    NODE_FIELD_NUMBER: builtins.int
-    NODE_UUID_FIELD_NUMBER: builtins.int
-    INCARNATION_FIELD_NUMBER: builtins.int
-    TO_NODE_FIELD_NUMBER: builtins.int
-    PROTOCOL_FIELD_NUMBER: builtins.int
-    ACTIVATED_FIELD_NUMBER: builtins.int
-    LIFE_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    KNOWN_ANSWERS_FIELD_NUMBER: builtins.int
-    FOUNDING_FIELD_NUMBER: builtins.int
-    TO_UUID_FIELD_NUMBER: builtins.int
-    RUNS_FIELD_NUMBER: builtins.int
-    cluster: builtins.bytes
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    NODE_UUID_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    TO_NODE_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    ACTIVATED_FIELD_NUMBER: _builtins.int
+    LIFE_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    KNOWN_ANSWERS_FIELD_NUMBER: _builtins.int
+    FOUNDING_FIELD_NUMBER: _builtins.int
+    TO_UUID_FIELD_NUMBER: _builtins.int
+    RUNS_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.bytes
     """16 bytes, derived from the member list and the token."""
-    node: builtins.int
-    node_uuid: builtins.bytes
+    node: _builtins.int
+    node_uuid: _builtins.bytes
     """16 random bytes that identify the data directory."""
-    incarnation: builtins.int
+    incarnation: _builtins.int
     """A durable count of the node's starts."""
-    to_node: builtins.int
-    protocol: builtins.int
+    to_node: _builtins.int
+    protocol: _builtins.int
     """2 in a Raft cluster, and 3 in a Paxos cluster."""
-    activated: builtins.bool
+    activated: _builtins.bool
     """Every member has confirmed the sender's data directory before."""
-    life: builtins.bytes
+    life: _builtins.bytes
     """Random bytes that distinguish two process runs with the same incarnation."""
-    durability: builtins.str
+    durability: _builtins.str
     """"fsync" or "replicated". Empty if not reported."""
-    address: builtins.str
+    address: _builtins.str
     """The sender's own address. Empty if not reported."""
-    founding: builtins.bytes
+    founding: _builtins.bytes
     """The random id of the sender's cluster. Empty if the sender does not know it."""
-    to_uuid: builtins.bytes
+    to_uuid: _builtins.bytes
     """The data directory that the sender has on record for the receiver, if any."""
-    @property
-    def known_answers(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.bytes]:
+    @_builtins.property
+    def known_answers(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """Named results of test computations. Nodes compare the results that both have."""
 
-    @property
-    def runs(self) -> google.protobuf.internal.containers.ScalarMap[builtins.int, builtins.bytes]:
+    @_builtins.property
+    def runs(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
         """The `life` of the latest starts of the sender's data directory, by incarnation."""
 
     def __init__(
         self,
         *,
-        cluster: builtins.bytes = ...,
-        node: builtins.int = ...,
-        node_uuid: builtins.bytes = ...,
-        incarnation: builtins.int = ...,
-        to_node: builtins.int = ...,
-        protocol: builtins.int = ...,
-        activated: builtins.bool = ...,
-        life: builtins.bytes = ...,
-        durability: builtins.str = ...,
-        address: builtins.str = ...,
-        known_answers: collections.abc.Mapping[builtins.str, builtins.bytes] | None = ...,
-        founding: builtins.bytes = ...,
-        to_uuid: builtins.bytes = ...,
-        runs: collections.abc.Mapping[builtins.int, builtins.bytes] | None = ...,
+        cluster: _builtins.bytes = ...,
+        node: _builtins.int = ...,
+        node_uuid: _builtins.bytes = ...,
+        incarnation: _builtins.int = ...,
+        to_node: _builtins.int = ...,
+        protocol: _builtins.int = ...,
+        activated: _builtins.bool = ...,
+        life: _builtins.bytes = ...,
+        durability: _builtins.str = ...,
+        address: _builtins.str = ...,
+        known_answers: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+        founding: _builtins.bytes = ...,
+        to_uuid: _builtins.bytes = ...,
+        runs: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["activated", b"activated", "address", b"address", "cluster", b"cluster", "durability", b"durability", "founding", b"founding", "incarnation", b"incarnation", "known_answers", b"known_answers", "life", b"life", "node", b"node", "node_uuid", b"node_uuid", "protocol", b"protocol", "runs", b"runs", "to_node", b"to_node", "to_uuid", b"to_uuid"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["activated", b"activated", "address", b"address", "cluster", b"cluster", "durability", b"durability", "founding", b"founding", "incarnation", b"incarnation", "known_answers", b"known_answers", "life", b"life", "node", b"node", "node_uuid", b"node_uuid", "protocol", b"protocol", "runs", b"runs", "to_node", b"to_node", "to_uuid", b"to_uuid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___IntroduceRequest = IntroduceRequest
+Global___IntroduceRequest: _TypeAlias = IntroduceRequest  # noqa: Y015
 
-@typing.final
-class IntroduceResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class IntroduceResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class KnownAnswersEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class KnownAnswersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.bytes
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.bytes
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.bytes = ...,
+            key: _builtins.str = ...,
+            value: _builtins.bytes = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class RunsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class RunsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.int
-        value: builtins.bytes
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.bytes
         def __init__(
             self,
             *,
-            key: builtins.int = ...,
-            value: builtins.bytes = ...,
+            key: _builtins.int = ...,
+            value: _builtins.bytes = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    ACCEPTED_FIELD_NUMBER: builtins.int
-    REFUSAL_FIELD_NUMBER: builtins.int
-    NODE_UUID_FIELD_NUMBER: builtins.int
-    INCARNATION_FIELD_NUMBER: builtins.int
-    HOLDS_UUID_FIELD_NUMBER: builtins.int
-    OTHER_FOLDER_FIELD_NUMBER: builtins.int
-    LIFE_FIELD_NUMBER: builtins.int
-    OUTDATED_FIELD_NUMBER: builtins.int
-    PEER_PORT_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    KNOWN_ANSWERS_FIELD_NUMBER: builtins.int
-    INCOMPATIBLE_FIELD_NUMBER: builtins.int
-    WAITS_FIELD_NUMBER: builtins.int
-    RUNS_FIELD_NUMBER: builtins.int
-    accepted: builtins.bool
-    refusal: builtins.str
+    ACCEPTED_FIELD_NUMBER: _builtins.int
+    REFUSAL_FIELD_NUMBER: _builtins.int
+    NODE_UUID_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    HOLDS_UUID_FIELD_NUMBER: _builtins.int
+    OTHER_FOLDER_FIELD_NUMBER: _builtins.int
+    LIFE_FIELD_NUMBER: _builtins.int
+    OUTDATED_FIELD_NUMBER: _builtins.int
+    PEER_PORT_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    KNOWN_ANSWERS_FIELD_NUMBER: _builtins.int
+    INCOMPATIBLE_FIELD_NUMBER: _builtins.int
+    WAITS_FIELD_NUMBER: _builtins.int
+    RUNS_FIELD_NUMBER: _builtins.int
+    accepted: _builtins.bool
+    refusal: _builtins.str
     """One line with the cause of the rejection and its fix."""
-    node_uuid: builtins.bytes
-    incarnation: builtins.int
-    holds_uuid: builtins.bool
+    node_uuid: _builtins.bytes
+    incarnation: _builtins.int
+    holds_uuid: _builtins.bool
     """The responder has durably stored the sender's UUID."""
-    other_folder: builtins.bool
+    other_folder: _builtins.bool
     """Rejected because the responder knows the sender's ID with another data directory."""
-    life: builtins.bytes
-    outdated: builtins.bool
+    life: _builtins.bytes
+    outdated: _builtins.bool
     """Rejected because the responder has seen another start of the sender's data directory."""
-    peer_port: builtins.int
+    peer_port: _builtins.int
     """The port on the same host that receives frames (docs/formats.md)."""
-    durability: builtins.str
-    address: builtins.str
+    durability: _builtins.str
+    address: _builtins.str
     """As in the request."""
-    incompatible: builtins.bool
+    incompatible: _builtins.bool
     """Rejected because the sender's arithmetic differs, or it lacks a feature that is in use."""
-    waits: builtins.bool
+    waits: _builtins.bool
     """Not accepted yet. The responder waits for its cluster, or for the sender's previous run."""
-    @property
-    def known_answers(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.bytes]:
+    @_builtins.property
+    def known_answers(self) -> _containers.ScalarMap[_builtins.str, _builtins.bytes]:
         """As in the request."""
 
-    @property
-    def runs(self) -> google.protobuf.internal.containers.ScalarMap[builtins.int, builtins.bytes]:
+    @_builtins.property
+    def runs(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
         """As in the request."""
 
     def __init__(
         self,
         *,
-        accepted: builtins.bool = ...,
-        refusal: builtins.str = ...,
-        node_uuid: builtins.bytes = ...,
-        incarnation: builtins.int = ...,
-        holds_uuid: builtins.bool = ...,
-        other_folder: builtins.bool = ...,
-        life: builtins.bytes = ...,
-        outdated: builtins.bool = ...,
-        peer_port: builtins.int = ...,
-        durability: builtins.str = ...,
-        address: builtins.str = ...,
-        known_answers: collections.abc.Mapping[builtins.str, builtins.bytes] | None = ...,
-        incompatible: builtins.bool = ...,
-        waits: builtins.bool = ...,
-        runs: collections.abc.Mapping[builtins.int, builtins.bytes] | None = ...,
+        accepted: _builtins.bool = ...,
+        refusal: _builtins.str = ...,
+        node_uuid: _builtins.bytes = ...,
+        incarnation: _builtins.int = ...,
+        holds_uuid: _builtins.bool = ...,
+        other_folder: _builtins.bool = ...,
+        life: _builtins.bytes = ...,
+        outdated: _builtins.bool = ...,
+        peer_port: _builtins.int = ...,
+        durability: _builtins.str = ...,
+        address: _builtins.str = ...,
+        known_answers: _abc.Mapping[_builtins.str, _builtins.bytes] | None = ...,
+        incompatible: _builtins.bool = ...,
+        waits: _builtins.bool = ...,
+        runs: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accepted", b"accepted", "address", b"address", "durability", b"durability", "holds_uuid", b"holds_uuid", "incarnation", b"incarnation", "incompatible", b"incompatible", "known_answers", b"known_answers", "life", b"life", "node_uuid", b"node_uuid", "other_folder", b"other_folder", "outdated", b"outdated", "peer_port", b"peer_port", "refusal", b"refusal", "runs", b"runs", "waits", b"waits"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted", "address", b"address", "durability", b"durability", "holds_uuid", b"holds_uuid", "incarnation", b"incarnation", "incompatible", b"incompatible", "known_answers", b"known_answers", "life", b"life", "node_uuid", b"node_uuid", "other_folder", b"other_folder", "outdated", b"outdated", "peer_port", b"peer_port", "refusal", b"refusal", "runs", b"runs", "waits", b"waits"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___IntroduceResponse = IntroduceResponse
+Global___IntroduceResponse: _TypeAlias = IntroduceResponse  # noqa: Y015
 
-@typing.final
-class Header(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Header(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ENVELOPES_FIELD_NUMBER: builtins.int
-    @property
-    def envelopes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Envelope]: ...
+    ENVELOPES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def envelopes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Envelope]: ...
     def __init__(
         self,
         *,
-        envelopes: collections.abc.Iterable[global___Envelope] | None = ...,
+        envelopes: _abc.Iterable[Global___Envelope] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["envelopes", b"envelopes"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["envelopes", b"envelopes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Header = Header
+Global___Header: _TypeAlias = Header  # noqa: Y015
 
-@typing.final
-class Envelope(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Envelope(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    FROM_REPLICA_FIELD_NUMBER: builtins.int
-    TO_REPLICA_FIELD_NUMBER: builtins.int
-    TERM_FIELD_NUMBER: builtins.int
-    NOTE_FIELD_NUMBER: builtins.int
-    VOTE_REQUEST_FIELD_NUMBER: builtins.int
-    VOTE_RESPONSE_FIELD_NUMBER: builtins.int
-    APPEND_REQUEST_FIELD_NUMBER: builtins.int
-    APPEND_RESPONSE_FIELD_NUMBER: builtins.int
-    HEARTBEAT_FIELD_NUMBER: builtins.int
-    HEARTBEAT_RESPONSE_FIELD_NUMBER: builtins.int
-    SNAPSHOT_CHUNK_FIELD_NUMBER: builtins.int
-    SNAPSHOT_ANSWER_FIELD_NUMBER: builtins.int
-    CAMPAIGN_NOW_FIELD_NUMBER: builtins.int
-    READ_REQUEST_FIELD_NUMBER: builtins.int
-    READ_RESPONSE_FIELD_NUMBER: builtins.int
-    REMOVED_FIELD_NUMBER: builtins.int
-    REJOIN_REQUEST_FIELD_NUMBER: builtins.int
-    REJOIN_RESPONSE_FIELD_NUMBER: builtins.int
-    NODE_HEARTBEAT_FIELD_NUMBER: builtins.int
-    NODE_HEARTBEAT_ANSWER_FIELD_NUMBER: builtins.int
-    FITNESS_REPORT_FIELD_NUMBER: builtins.int
-    SNAPSHOT_REQUEST_FIELD_NUMBER: builtins.int
-    REPORT_FIELD_NUMBER: builtins.int
-    PREPARE_FIELD_NUMBER: builtins.int
-    PROMISE_FIELD_NUMBER: builtins.int
-    FETCH_FIELD_NUMBER: builtins.int
-    SUFFIX_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    from_replica: builtins.int
-    to_replica: builtins.int
-    term: builtins.int
-    note: builtins.bytes
+    GROUP_FIELD_NUMBER: _builtins.int
+    FROM_REPLICA_FIELD_NUMBER: _builtins.int
+    TO_REPLICA_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    NOTE_FIELD_NUMBER: _builtins.int
+    VOTE_REQUEST_FIELD_NUMBER: _builtins.int
+    VOTE_RESPONSE_FIELD_NUMBER: _builtins.int
+    APPEND_REQUEST_FIELD_NUMBER: _builtins.int
+    APPEND_RESPONSE_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_RESPONSE_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_CHUNK_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ANSWER_FIELD_NUMBER: _builtins.int
+    CAMPAIGN_NOW_FIELD_NUMBER: _builtins.int
+    READ_REQUEST_FIELD_NUMBER: _builtins.int
+    READ_RESPONSE_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
+    REJOIN_REQUEST_FIELD_NUMBER: _builtins.int
+    REJOIN_RESPONSE_FIELD_NUMBER: _builtins.int
+    NODE_HEARTBEAT_FIELD_NUMBER: _builtins.int
+    NODE_HEARTBEAT_ANSWER_FIELD_NUMBER: _builtins.int
+    FITNESS_REPORT_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_REQUEST_FIELD_NUMBER: _builtins.int
+    REPORT_FIELD_NUMBER: _builtins.int
+    PREPARE_FIELD_NUMBER: _builtins.int
+    PROMISE_FIELD_NUMBER: _builtins.int
+    FETCH_FIELD_NUMBER: _builtins.int
+    SUFFIX_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    from_replica: _builtins.int
+    to_replica: _builtins.int
+    term: _builtins.int
+    note: _builtins.bytes
     """An opaque annotation from the state machine, such as digests. At most 4 KiB."""
-    @property
-    def vote_request(self) -> global___VoteRequest: ...
-    @property
-    def vote_response(self) -> global___VoteResponse: ...
-    @property
-    def append_request(self) -> global___AppendRequest: ...
-    @property
-    def append_response(self) -> global___AppendResponse: ...
-    @property
-    def heartbeat(self) -> global___Heartbeat: ...
-    @property
-    def heartbeat_response(self) -> global___HeartbeatResponse: ...
-    @property
-    def snapshot_chunk(self) -> global___SnapshotChunk: ...
-    @property
-    def snapshot_answer(self) -> global___SnapshotAnswer: ...
-    @property
-    def campaign_now(self) -> global___CampaignNow: ...
-    @property
-    def read_request(self) -> global___ReadRequest: ...
-    @property
-    def read_response(self) -> global___ReadResponse: ...
-    @property
-    def removed(self) -> global___Removed: ...
-    @property
-    def rejoin_request(self) -> global___RejoinRequest: ...
-    @property
-    def rejoin_response(self) -> global___RejoinResponse: ...
-    @property
-    def node_heartbeat(self) -> global___NodeHeartbeat:
+    @_builtins.property
+    def vote_request(self) -> Global___VoteRequest: ...
+    @_builtins.property
+    def vote_response(self) -> Global___VoteResponse: ...
+    @_builtins.property
+    def append_request(self) -> Global___AppendRequest: ...
+    @_builtins.property
+    def append_response(self) -> Global___AppendResponse: ...
+    @_builtins.property
+    def heartbeat(self) -> Global___Heartbeat: ...
+    @_builtins.property
+    def heartbeat_response(self) -> Global___HeartbeatResponse: ...
+    @_builtins.property
+    def snapshot_chunk(self) -> Global___SnapshotChunk: ...
+    @_builtins.property
+    def snapshot_answer(self) -> Global___SnapshotAnswer: ...
+    @_builtins.property
+    def campaign_now(self) -> Global___CampaignNow: ...
+    @_builtins.property
+    def read_request(self) -> Global___ReadRequest: ...
+    @_builtins.property
+    def read_response(self) -> Global___ReadResponse: ...
+    @_builtins.property
+    def removed(self) -> Global___Removed: ...
+    @_builtins.property
+    def rejoin_request(self) -> Global___RejoinRequest: ...
+    @_builtins.property
+    def rejoin_response(self) -> Global___RejoinResponse: ...
+    @_builtins.property
+    def node_heartbeat(self) -> Global___NodeHeartbeat:
         """These three belong to no group, so the envelope's group, replicas, term and note are empty."""
 
-    @property
-    def node_heartbeat_answer(self) -> global___NodeHeartbeatAnswer: ...
-    @property
-    def fitness_report(self) -> global___FitnessReport:
+    @_builtins.property
+    def node_heartbeat_answer(self) -> Global___NodeHeartbeatAnswer: ...
+    @_builtins.property
+    def fitness_report(self) -> Global___FitnessReport:
         """Only to nodes that announce the feature "verdicts"."""
 
-    @property
-    def snapshot_request(self) -> global___SnapshotRequest: ...
-    @property
-    def report(self) -> global___Report: ...
-    @property
-    def prepare(self) -> global___Prepare:
+    @_builtins.property
+    def snapshot_request(self) -> Global___SnapshotRequest: ...
+    @_builtins.property
+    def report(self) -> Global___Report: ...
+    @_builtins.property
+    def prepare(self) -> Global___Prepare:
         """Only between nodes of a Paxos cluster."""
 
-    @property
-    def promise(self) -> global___Promise: ...
-    @property
-    def fetch(self) -> global___Fetch: ...
-    @property
-    def suffix(self) -> global___AppendRequest:
+    @_builtins.property
+    def promise(self) -> Global___Promise: ...
+    @_builtins.property
+    def fetch(self) -> Global___Fetch: ...
+    @_builtins.property
+    def suffix(self) -> Global___AppendRequest:
         """The response to Fetch. Its sender is not the leader."""
 
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        from_replica: builtins.int = ...,
-        to_replica: builtins.int = ...,
-        term: builtins.int = ...,
-        note: builtins.bytes = ...,
-        vote_request: global___VoteRequest | None = ...,
-        vote_response: global___VoteResponse | None = ...,
-        append_request: global___AppendRequest | None = ...,
-        append_response: global___AppendResponse | None = ...,
-        heartbeat: global___Heartbeat | None = ...,
-        heartbeat_response: global___HeartbeatResponse | None = ...,
-        snapshot_chunk: global___SnapshotChunk | None = ...,
-        snapshot_answer: global___SnapshotAnswer | None = ...,
-        campaign_now: global___CampaignNow | None = ...,
-        read_request: global___ReadRequest | None = ...,
-        read_response: global___ReadResponse | None = ...,
-        removed: global___Removed | None = ...,
-        rejoin_request: global___RejoinRequest | None = ...,
-        rejoin_response: global___RejoinResponse | None = ...,
-        node_heartbeat: global___NodeHeartbeat | None = ...,
-        node_heartbeat_answer: global___NodeHeartbeatAnswer | None = ...,
-        fitness_report: global___FitnessReport | None = ...,
-        snapshot_request: global___SnapshotRequest | None = ...,
-        report: global___Report | None = ...,
-        prepare: global___Prepare | None = ...,
-        promise: global___Promise | None = ...,
-        fetch: global___Fetch | None = ...,
-        suffix: global___AppendRequest | None = ...,
+        group: _builtins.int = ...,
+        from_replica: _builtins.int = ...,
+        to_replica: _builtins.int = ...,
+        term: _builtins.int = ...,
+        note: _builtins.bytes = ...,
+        vote_request: Global___VoteRequest | None = ...,
+        vote_response: Global___VoteResponse | None = ...,
+        append_request: Global___AppendRequest | None = ...,
+        append_response: Global___AppendResponse | None = ...,
+        heartbeat: Global___Heartbeat | None = ...,
+        heartbeat_response: Global___HeartbeatResponse | None = ...,
+        snapshot_chunk: Global___SnapshotChunk | None = ...,
+        snapshot_answer: Global___SnapshotAnswer | None = ...,
+        campaign_now: Global___CampaignNow | None = ...,
+        read_request: Global___ReadRequest | None = ...,
+        read_response: Global___ReadResponse | None = ...,
+        removed: Global___Removed | None = ...,
+        rejoin_request: Global___RejoinRequest | None = ...,
+        rejoin_response: Global___RejoinResponse | None = ...,
+        node_heartbeat: Global___NodeHeartbeat | None = ...,
+        node_heartbeat_answer: Global___NodeHeartbeatAnswer | None = ...,
+        fitness_report: Global___FitnessReport | None = ...,
+        snapshot_request: Global___SnapshotRequest | None = ...,
+        report: Global___Report | None = ...,
+        prepare: Global___Prepare | None = ...,
+        promise: Global___Promise | None = ...,
+        fetch: Global___Fetch | None = ...,
+        suffix: Global___AppendRequest | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["append_request", b"append_request", "append_response", b"append_response", "body", b"body", "campaign_now", b"campaign_now", "fetch", b"fetch", "fitness_report", b"fitness_report", "heartbeat", b"heartbeat", "heartbeat_response", b"heartbeat_response", "node_heartbeat", b"node_heartbeat", "node_heartbeat_answer", b"node_heartbeat_answer", "prepare", b"prepare", "promise", b"promise", "read_request", b"read_request", "read_response", b"read_response", "rejoin_request", b"rejoin_request", "rejoin_response", b"rejoin_response", "removed", b"removed", "report", b"report", "snapshot_answer", b"snapshot_answer", "snapshot_chunk", b"snapshot_chunk", "snapshot_request", b"snapshot_request", "suffix", b"suffix", "vote_request", b"vote_request", "vote_response", b"vote_response"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["append_request", b"append_request", "append_response", b"append_response", "body", b"body", "campaign_now", b"campaign_now", "fetch", b"fetch", "fitness_report", b"fitness_report", "from_replica", b"from_replica", "group", b"group", "heartbeat", b"heartbeat", "heartbeat_response", b"heartbeat_response", "node_heartbeat", b"node_heartbeat", "node_heartbeat_answer", b"node_heartbeat_answer", "note", b"note", "prepare", b"prepare", "promise", b"promise", "read_request", b"read_request", "read_response", b"read_response", "rejoin_request", b"rejoin_request", "rejoin_response", b"rejoin_response", "removed", b"removed", "report", b"report", "snapshot_answer", b"snapshot_answer", "snapshot_chunk", b"snapshot_chunk", "snapshot_request", b"snapshot_request", "suffix", b"suffix", "term", b"term", "to_replica", b"to_replica", "vote_request", b"vote_request", "vote_response", b"vote_response"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["body", b"body"]) -> typing.Literal["vote_request", "vote_response", "append_request", "append_response", "heartbeat", "heartbeat_response", "snapshot_chunk", "snapshot_answer", "campaign_now", "read_request", "read_response", "removed", "rejoin_request", "rejoin_response", "node_heartbeat", "node_heartbeat_answer", "fitness_report", "snapshot_request", "report", "prepare", "promise", "fetch", "suffix"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["append_request", b"append_request", "append_response", b"append_response", "body", b"body", "campaign_now", b"campaign_now", "fetch", b"fetch", "fitness_report", b"fitness_report", "heartbeat", b"heartbeat", "heartbeat_response", b"heartbeat_response", "node_heartbeat", b"node_heartbeat", "node_heartbeat_answer", b"node_heartbeat_answer", "prepare", b"prepare", "promise", b"promise", "read_request", b"read_request", "read_response", b"read_response", "rejoin_request", b"rejoin_request", "rejoin_response", b"rejoin_response", "removed", b"removed", "report", b"report", "snapshot_answer", b"snapshot_answer", "snapshot_chunk", b"snapshot_chunk", "snapshot_request", b"snapshot_request", "suffix", b"suffix", "vote_request", b"vote_request", "vote_response", b"vote_response"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["append_request", b"append_request", "append_response", b"append_response", "body", b"body", "campaign_now", b"campaign_now", "fetch", b"fetch", "fitness_report", b"fitness_report", "from_replica", b"from_replica", "group", b"group", "heartbeat", b"heartbeat", "heartbeat_response", b"heartbeat_response", "node_heartbeat", b"node_heartbeat", "node_heartbeat_answer", b"node_heartbeat_answer", "note", b"note", "prepare", b"prepare", "promise", b"promise", "read_request", b"read_request", "read_response", b"read_response", "rejoin_request", b"rejoin_request", "rejoin_response", b"rejoin_response", "removed", b"removed", "report", b"report", "snapshot_answer", b"snapshot_answer", "snapshot_chunk", b"snapshot_chunk", "snapshot_request", b"snapshot_request", "suffix", b"suffix", "term", b"term", "to_replica", b"to_replica", "vote_request", b"vote_request", "vote_response", b"vote_response"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_body: _TypeAlias = _typing.Literal["vote_request", "vote_response", "append_request", "append_response", "heartbeat", "heartbeat_response", "snapshot_chunk", "snapshot_answer", "campaign_now", "read_request", "read_response", "removed", "rejoin_request", "rejoin_response", "node_heartbeat", "node_heartbeat_answer", "fitness_report", "snapshot_request", "report", "prepare", "promise", "fetch", "suffix"]  # noqa: Y015
+    _WhichOneofArgType_body: _TypeAlias = _typing.Literal["body", b"body"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_body) -> _WhichOneofReturnType_body | None: ...
 
-global___Envelope = Envelope
+Global___Envelope: _TypeAlias = Envelope  # noqa: Y015
 
-@typing.final
-class VoteRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class VoteRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PRE_FIELD_NUMBER: builtins.int
-    LAST_INDEX_FIELD_NUMBER: builtins.int
-    LAST_TERM_FIELD_NUMBER: builtins.int
-    TRANSFER_FIELD_NUMBER: builtins.int
-    pre: builtins.bool
-    last_index: builtins.int
-    last_term: builtins.int
-    transfer: builtins.bool
+    PRE_FIELD_NUMBER: _builtins.int
+    LAST_INDEX_FIELD_NUMBER: _builtins.int
+    LAST_TERM_FIELD_NUMBER: _builtins.int
+    TRANSFER_FIELD_NUMBER: _builtins.int
+    pre: _builtins.bool
+    last_index: _builtins.int
+    last_term: _builtins.int
+    transfer: _builtins.bool
     """The leader asked the candidate to campaign."""
     def __init__(
         self,
         *,
-        pre: builtins.bool = ...,
-        last_index: builtins.int = ...,
-        last_term: builtins.int = ...,
-        transfer: builtins.bool = ...,
+        pre: _builtins.bool = ...,
+        last_index: _builtins.int = ...,
+        last_term: _builtins.int = ...,
+        transfer: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["last_index", b"last_index", "last_term", b"last_term", "pre", b"pre", "transfer", b"transfer"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_index", b"last_index", "last_term", b"last_term", "pre", b"pre", "transfer", b"transfer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___VoteRequest = VoteRequest
+Global___VoteRequest: _TypeAlias = VoteRequest  # noqa: Y015
 
-@typing.final
-class VoteResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class VoteResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PRE_FIELD_NUMBER: builtins.int
-    GRANTED_FIELD_NUMBER: builtins.int
-    pre: builtins.bool
-    granted: builtins.bool
+    PRE_FIELD_NUMBER: _builtins.int
+    GRANTED_FIELD_NUMBER: _builtins.int
+    pre: _builtins.bool
+    granted: _builtins.bool
     def __init__(
         self,
         *,
-        pre: builtins.bool = ...,
-        granted: builtins.bool = ...,
+        pre: _builtins.bool = ...,
+        granted: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["granted", b"granted", "pre", b"pre"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["granted", b"granted", "pre", b"pre"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___VoteResponse = VoteResponse
+Global___VoteResponse: _TypeAlias = VoteResponse  # noqa: Y015
 
-@typing.final
-class Prepare(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Prepare(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TRANSFER_FIELD_NUMBER: builtins.int
-    transfer: builtins.bool
+    TRANSFER_FIELD_NUMBER: _builtins.int
+    transfer: _builtins.bool
     """As in VoteRequest."""
     def __init__(
         self,
         *,
-        transfer: builtins.bool = ...,
+        transfer: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["transfer", b"transfer"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["transfer", b"transfer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Prepare = Prepare
+Global___Prepare: _TypeAlias = Prepare  # noqa: Y015
 
-@typing.final
-class Promise(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Promise(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GRANTED_FIELD_NUMBER: builtins.int
-    LAST_INDEX_FIELD_NUMBER: builtins.int
-    LAST_TERM_FIELD_NUMBER: builtins.int
-    SENDING_SNAPSHOT_FIELD_NUMBER: builtins.int
-    granted: builtins.bool
-    last_index: builtins.int
-    last_term: builtins.int
-    sending_snapshot: builtins.bool
+    GRANTED_FIELD_NUMBER: _builtins.int
+    LAST_INDEX_FIELD_NUMBER: _builtins.int
+    LAST_TERM_FIELD_NUMBER: _builtins.int
+    SENDING_SNAPSHOT_FIELD_NUMBER: _builtins.int
+    granted: _builtins.bool
+    last_index: _builtins.int
+    last_term: _builtins.int
+    sending_snapshot: _builtins.bool
     def __init__(
         self,
         *,
-        granted: builtins.bool = ...,
-        last_index: builtins.int = ...,
-        last_term: builtins.int = ...,
-        sending_snapshot: builtins.bool = ...,
+        granted: _builtins.bool = ...,
+        last_index: _builtins.int = ...,
+        last_term: _builtins.int = ...,
+        sending_snapshot: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["granted", b"granted", "last_index", b"last_index", "last_term", b"last_term", "sending_snapshot", b"sending_snapshot"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["granted", b"granted", "last_index", b"last_index", "last_term", b"last_term", "sending_snapshot", b"sending_snapshot"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Promise = Promise
+Global___Promise: _TypeAlias = Promise  # noqa: Y015
 
-@typing.final
-class Fetch(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Fetch(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PREVIOUS_INDEX_FIELD_NUMBER: builtins.int
-    PREVIOUS_TERM_FIELD_NUMBER: builtins.int
-    previous_index: builtins.int
-    previous_term: builtins.int
+    PREVIOUS_INDEX_FIELD_NUMBER: _builtins.int
+    PREVIOUS_TERM_FIELD_NUMBER: _builtins.int
+    previous_index: _builtins.int
+    previous_term: _builtins.int
     def __init__(
         self,
         *,
-        previous_index: builtins.int = ...,
-        previous_term: builtins.int = ...,
+        previous_index: _builtins.int = ...,
+        previous_term: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["previous_index", b"previous_index", "previous_term", b"previous_term"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["previous_index", b"previous_index", "previous_term", b"previous_term"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Fetch = Fetch
+Global___Fetch: _TypeAlias = Fetch  # noqa: Y015
 
-@typing.final
-class EntryHeader(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class EntryHeader(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TERM_FIELD_NUMBER: builtins.int
-    INDEX_FIELD_NUMBER: builtins.int
-    KIND_FIELD_NUMBER: builtins.int
-    LENGTH_FIELD_NUMBER: builtins.int
-    CRC_FIELD_NUMBER: builtins.int
-    term: builtins.int
-    index: builtins.int
-    kind: builtins.int
-    length: builtins.int
-    crc: builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    LENGTH_FIELD_NUMBER: _builtins.int
+    CRC_FIELD_NUMBER: _builtins.int
+    term: _builtins.int
+    index: _builtins.int
+    kind: _builtins.int
+    length: _builtins.int
+    crc: _builtins.int
     def __init__(
         self,
         *,
-        term: builtins.int = ...,
-        index: builtins.int = ...,
-        kind: builtins.int = ...,
-        length: builtins.int = ...,
-        crc: builtins.int = ...,
+        term: _builtins.int = ...,
+        index: _builtins.int = ...,
+        kind: _builtins.int = ...,
+        length: _builtins.int = ...,
+        crc: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["crc", b"crc", "index", b"index", "kind", b"kind", "length", b"length", "term", b"term"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["crc", b"crc", "index", b"index", "kind", b"kind", "length", b"length", "term", b"term"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___EntryHeader = EntryHeader
+Global___EntryHeader: _TypeAlias = EntryHeader  # noqa: Y015
 
-@typing.final
-class AppendRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AppendRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PREVIOUS_INDEX_FIELD_NUMBER: builtins.int
-    PREVIOUS_TERM_FIELD_NUMBER: builtins.int
-    COMMIT_FIELD_NUMBER: builtins.int
-    ENTRIES_FIELD_NUMBER: builtins.int
-    previous_index: builtins.int
-    previous_term: builtins.int
-    commit: builtins.int
-    @property
-    def entries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___EntryHeader]: ...
+    PREVIOUS_INDEX_FIELD_NUMBER: _builtins.int
+    PREVIOUS_TERM_FIELD_NUMBER: _builtins.int
+    COMMIT_FIELD_NUMBER: _builtins.int
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    previous_index: _builtins.int
+    previous_term: _builtins.int
+    commit: _builtins.int
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___EntryHeader]: ...
     def __init__(
         self,
         *,
-        previous_index: builtins.int = ...,
-        previous_term: builtins.int = ...,
-        commit: builtins.int = ...,
-        entries: collections.abc.Iterable[global___EntryHeader] | None = ...,
+        previous_index: _builtins.int = ...,
+        previous_term: _builtins.int = ...,
+        commit: _builtins.int = ...,
+        entries: _abc.Iterable[Global___EntryHeader] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["commit", b"commit", "entries", b"entries", "previous_index", b"previous_index", "previous_term", b"previous_term"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "entries", b"entries", "previous_index", b"previous_index", "previous_term", b"previous_term"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AppendRequest = AppendRequest
+Global___AppendRequest: _TypeAlias = AppendRequest  # noqa: Y015
 
-@typing.final
-class AppendResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AppendResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REJECTED_FIELD_NUMBER: builtins.int
-    MATCH_INDEX_FIELD_NUMBER: builtins.int
-    CONFLICT_INDEX_FIELD_NUMBER: builtins.int
-    CONFLICT_TERM_FIELD_NUMBER: builtins.int
-    LAST_INDEX_FIELD_NUMBER: builtins.int
-    FORGETFUL_FIELD_NUMBER: builtins.int
-    rejected: builtins.bool
-    match_index: builtins.int
-    conflict_index: builtins.int
-    conflict_term: builtins.int
-    last_index: builtins.int
-    forgetful: builtins.bool
+    REJECTED_FIELD_NUMBER: _builtins.int
+    MATCH_INDEX_FIELD_NUMBER: _builtins.int
+    CONFLICT_INDEX_FIELD_NUMBER: _builtins.int
+    CONFLICT_TERM_FIELD_NUMBER: _builtins.int
+    LAST_INDEX_FIELD_NUMBER: _builtins.int
+    FORGETFUL_FIELD_NUMBER: _builtins.int
+    rejected: _builtins.bool
+    match_index: _builtins.int
+    conflict_index: _builtins.int
+    conflict_term: _builtins.int
+    last_index: _builtins.int
+    forgetful: _builtins.bool
     """The sender may have lost acknowledged entries and does not count towards quorums."""
     def __init__(
         self,
         *,
-        rejected: builtins.bool = ...,
-        match_index: builtins.int = ...,
-        conflict_index: builtins.int = ...,
-        conflict_term: builtins.int = ...,
-        last_index: builtins.int = ...,
-        forgetful: builtins.bool = ...,
+        rejected: _builtins.bool = ...,
+        match_index: _builtins.int = ...,
+        conflict_index: _builtins.int = ...,
+        conflict_term: _builtins.int = ...,
+        last_index: _builtins.int = ...,
+        forgetful: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["conflict_index", b"conflict_index", "conflict_term", b"conflict_term", "forgetful", b"forgetful", "last_index", b"last_index", "match_index", b"match_index", "rejected", b"rejected"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conflict_index", b"conflict_index", "conflict_term", b"conflict_term", "forgetful", b"forgetful", "last_index", b"last_index", "match_index", b"match_index", "rejected", b"rejected"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AppendResponse = AppendResponse
+Global___AppendResponse: _TypeAlias = AppendResponse  # noqa: Y015
 
-@typing.final
-class Heartbeat(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Heartbeat(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    COMMIT_FIELD_NUMBER: builtins.int
-    ROUND_FIELD_NUMBER: builtins.int
-    QUIESCE_FIELD_NUMBER: builtins.int
-    commit: builtins.int
-    round: builtins.int
-    quiesce: builtins.bool
+    COMMIT_FIELD_NUMBER: _builtins.int
+    ROUND_FIELD_NUMBER: _builtins.int
+    QUIESCE_FIELD_NUMBER: _builtins.int
+    commit: _builtins.int
+    round: _builtins.int
+    quiesce: _builtins.bool
     """The group is going to sleep, and heartbeats stop until the next event."""
     def __init__(
         self,
         *,
-        commit: builtins.int = ...,
-        round: builtins.int = ...,
-        quiesce: builtins.bool = ...,
+        commit: _builtins.int = ...,
+        round: _builtins.int = ...,
+        quiesce: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["commit", b"commit", "quiesce", b"quiesce", "round", b"round"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "quiesce", b"quiesce", "round", b"round"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Heartbeat = Heartbeat
+Global___Heartbeat: _TypeAlias = Heartbeat  # noqa: Y015
 
-@typing.final
-class HeartbeatResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class HeartbeatResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ROUND_FIELD_NUMBER: builtins.int
-    MATCH_INDEX_FIELD_NUMBER: builtins.int
-    FORGETFUL_FIELD_NUMBER: builtins.int
-    UNAPPLIED_FIELD_NUMBER: builtins.int
-    round: builtins.int
-    match_index: builtins.int
-    forgetful: builtins.bool
-    unapplied: builtins.int
+    ROUND_FIELD_NUMBER: _builtins.int
+    MATCH_INDEX_FIELD_NUMBER: _builtins.int
+    FORGETFUL_FIELD_NUMBER: _builtins.int
+    UNAPPLIED_FIELD_NUMBER: _builtins.int
+    round: _builtins.int
+    match_index: _builtins.int
+    forgetful: _builtins.bool
+    unapplied: _builtins.int
     """The number of entries up to match_index that the sender has not applied yet."""
     def __init__(
         self,
         *,
-        round: builtins.int = ...,
-        match_index: builtins.int = ...,
-        forgetful: builtins.bool = ...,
-        unapplied: builtins.int = ...,
+        round: _builtins.int = ...,
+        match_index: _builtins.int = ...,
+        forgetful: _builtins.bool = ...,
+        unapplied: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["forgetful", b"forgetful", "match_index", b"match_index", "round", b"round", "unapplied", b"unapplied"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["forgetful", b"forgetful", "match_index", b"match_index", "round", b"round", "unapplied", b"unapplied"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___HeartbeatResponse = HeartbeatResponse
+Global___HeartbeatResponse: _TypeAlias = HeartbeatResponse  # noqa: Y015
 
-@typing.final
-class CampaignNow(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CampaignNow(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LAST_INDEX_FIELD_NUMBER: builtins.int
-    last_index: builtins.int
+    LAST_INDEX_FIELD_NUMBER: _builtins.int
+    last_index: _builtins.int
     def __init__(
         self,
         *,
-        last_index: builtins.int = ...,
+        last_index: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["last_index", b"last_index"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["last_index", b"last_index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CampaignNow = CampaignNow
+Global___CampaignNow: _TypeAlias = CampaignNow  # noqa: Y015
 
-@typing.final
-class ReadRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReadRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOKEN_FIELD_NUMBER: builtins.int
-    token: builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    token: _builtins.int
     def __init__(
         self,
         *,
-        token: builtins.int = ...,
+        token: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["token", b"token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReadRequest = ReadRequest
+Global___ReadRequest: _TypeAlias = ReadRequest  # noqa: Y015
 
-@typing.final
-class ReadResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReadResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOKEN_FIELD_NUMBER: builtins.int
-    INDEX_FIELD_NUMBER: builtins.int
-    AGE_MS_FIELD_NUMBER: builtins.int
-    REFUSED_FIELD_NUMBER: builtins.int
-    token: builtins.int
-    index: builtins.int
-    age_ms: builtins.int
-    refused: builtins.bool
+    TOKEN_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    REFUSED_FIELD_NUMBER: _builtins.int
+    token: _builtins.int
+    index: _builtins.int
+    age_ms: _builtins.int
+    refused: _builtins.bool
     def __init__(
         self,
         *,
-        token: builtins.int = ...,
-        index: builtins.int = ...,
-        age_ms: builtins.int = ...,
-        refused: builtins.bool = ...,
+        token: _builtins.int = ...,
+        index: _builtins.int = ...,
+        age_ms: _builtins.int = ...,
+        refused: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "index", b"index", "refused", b"refused", "token", b"token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "index", b"index", "refused", b"refused", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReadResponse = ReadResponse
+Global___ReadResponse: _TypeAlias = ReadResponse  # noqa: Y015
 
-@typing.final
-class Removed(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Removed(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    INDEX_FIELD_NUMBER: builtins.int
-    index: builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
     """The index of a committed configuration that excludes the receiver."""
     def __init__(
         self,
         *,
-        index: builtins.int = ...,
+        index: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["index", b"index"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Removed = Removed
+Global___Removed: _TypeAlias = Removed  # noqa: Y015
 
-@typing.final
-class RejoinRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RejoinRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RejoinRequest = RejoinRequest
+Global___RejoinRequest: _TypeAlias = RejoinRequest  # noqa: Y015
 
-@typing.final
-class RejoinResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RejoinResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LAST_INDEX_FIELD_NUMBER: builtins.int
-    FOR_INCARNATION_FIELD_NUMBER: builtins.int
-    last_index: builtins.int
-    for_incarnation: builtins.int
+    LAST_INDEX_FIELD_NUMBER: _builtins.int
+    FOR_INCARNATION_FIELD_NUMBER: _builtins.int
+    last_index: _builtins.int
+    for_incarnation: _builtins.int
     def __init__(
         self,
         *,
-        last_index: builtins.int = ...,
-        for_incarnation: builtins.int = ...,
+        last_index: _builtins.int = ...,
+        for_incarnation: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["for_incarnation", b"for_incarnation", "last_index", b"last_index"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_incarnation", b"for_incarnation", "last_index", b"last_index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RejoinResponse = RejoinResponse
+Global___RejoinResponse: _TypeAlias = RejoinResponse  # noqa: Y015
 
-@typing.final
-class NodeHeartbeat(google.protobuf.message.Message):
+@_typing.final
+class NodeHeartbeat(_message.Message):
     """The heartbeats of all groups that the sending node leads and the receiving node replicates. Each active group has a
     row, and a single hash covers all sleeping groups.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ROWS_FIELD_NUMBER: builtins.int
-    ASLEEP_FIELD_NUMBER: builtins.int
-    ASLEEP_HASH_FIELD_NUMBER: builtins.int
-    LISTED_FIELD_NUMBER: builtins.int
-    ASLEEP_ROWS_FIELD_NUMBER: builtins.int
-    LEADERSHIPS_FIELD_NUMBER: builtins.int
-    asleep: builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    ASLEEP_FIELD_NUMBER: _builtins.int
+    ASLEEP_HASH_FIELD_NUMBER: _builtins.int
+    LISTED_FIELD_NUMBER: _builtins.int
+    ASLEEP_ROWS_FIELD_NUMBER: _builtins.int
+    LEADERSHIPS_FIELD_NUMBER: _builtins.int
+    asleep: _builtins.int
     """The number of sleeping groups."""
-    asleep_hash: builtins.int
+    asleep_hash: _builtins.int
     """The hash of the sleeping groups' rows, sorted by group (docs/formats.md)."""
-    listed: builtins.bool
+    listed: _builtins.bool
     """asleep_rows is filled in, because the receiver reported a different hash."""
-    @property
-    def rows(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___HeartbeatRow]: ...
-    @property
-    def asleep_rows(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AsleepRow]: ...
-    @property
-    def leaderships(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___HeartbeatRow]: ...
+    @_builtins.property
+    def asleep_rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___AsleepRow]: ...
+    @_builtins.property
+    def leaderships(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Group, leader, replica and term for each awake group that the sender leads."""
 
     def __init__(
         self,
         *,
-        rows: collections.abc.Iterable[global___HeartbeatRow] | None = ...,
-        asleep: builtins.int = ...,
-        asleep_hash: builtins.int = ...,
-        listed: builtins.bool = ...,
-        asleep_rows: collections.abc.Iterable[global___AsleepRow] | None = ...,
-        leaderships: collections.abc.Iterable[builtins.int] | None = ...,
+        rows: _abc.Iterable[Global___HeartbeatRow] | None = ...,
+        asleep: _builtins.int = ...,
+        asleep_hash: _builtins.int = ...,
+        listed: _builtins.bool = ...,
+        asleep_rows: _abc.Iterable[Global___AsleepRow] | None = ...,
+        leaderships: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["asleep", b"asleep", "asleep_hash", b"asleep_hash", "asleep_rows", b"asleep_rows", "leaderships", b"leaderships", "listed", b"listed", "rows", b"rows"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asleep", b"asleep", "asleep_hash", b"asleep_hash", "asleep_rows", b"asleep_rows", "leaderships", b"leaderships", "listed", b"listed", "rows", b"rows"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___NodeHeartbeat = NodeHeartbeat
+Global___NodeHeartbeat: _TypeAlias = NodeHeartbeat  # noqa: Y015
 
-@typing.final
-class HeartbeatRow(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class HeartbeatRow(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    FROM_REPLICA_FIELD_NUMBER: builtins.int
-    TO_REPLICA_FIELD_NUMBER: builtins.int
-    TERM_FIELD_NUMBER: builtins.int
-    HEARTBEAT_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    from_replica: builtins.int
-    to_replica: builtins.int
-    term: builtins.int
-    @property
-    def heartbeat(self) -> global___Heartbeat: ...
+    GROUP_FIELD_NUMBER: _builtins.int
+    FROM_REPLICA_FIELD_NUMBER: _builtins.int
+    TO_REPLICA_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    from_replica: _builtins.int
+    to_replica: _builtins.int
+    term: _builtins.int
+    @_builtins.property
+    def heartbeat(self) -> Global___Heartbeat: ...
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        from_replica: builtins.int = ...,
-        to_replica: builtins.int = ...,
-        term: builtins.int = ...,
-        heartbeat: global___Heartbeat | None = ...,
+        group: _builtins.int = ...,
+        from_replica: _builtins.int = ...,
+        to_replica: _builtins.int = ...,
+        term: _builtins.int = ...,
+        heartbeat: Global___Heartbeat | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["heartbeat", b"heartbeat"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["from_replica", b"from_replica", "group", b"group", "heartbeat", b"heartbeat", "term", b"term", "to_replica", b"to_replica"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeat", b"heartbeat"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_replica", b"from_replica", "group", b"group", "heartbeat", b"heartbeat", "term", b"term", "to_replica", b"to_replica"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___HeartbeatRow = HeartbeatRow
+Global___HeartbeatRow: _TypeAlias = HeartbeatRow  # noqa: Y015
 
-@typing.final
-class AsleepRow(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AsleepRow(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    LEADER_FIELD_NUMBER: builtins.int
-    REPLICA_FIELD_NUMBER: builtins.int
-    TERM_FIELD_NUMBER: builtins.int
-    COMMIT_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    leader: builtins.int
-    replica: builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    LEADER_FIELD_NUMBER: _builtins.int
+    REPLICA_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    COMMIT_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    leader: _builtins.int
+    replica: _builtins.int
     """The replica on the receiving node."""
-    term: builtins.int
-    commit: builtins.int
+    term: _builtins.int
+    commit: _builtins.int
     """The commit index, which is also the last index."""
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        leader: builtins.int = ...,
-        replica: builtins.int = ...,
-        term: builtins.int = ...,
-        commit: builtins.int = ...,
+        group: _builtins.int = ...,
+        leader: _builtins.int = ...,
+        replica: _builtins.int = ...,
+        term: _builtins.int = ...,
+        commit: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["commit", b"commit", "group", b"group", "leader", b"leader", "replica", b"replica", "term", b"term"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "group", b"group", "leader", b"leader", "replica", b"replica", "term", b"term"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AsleepRow = AsleepRow
+Global___AsleepRow: _TypeAlias = AsleepRow  # noqa: Y015
 
-@typing.final
-class NodeHeartbeatAnswer(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class NodeHeartbeatAnswer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ROWS_FIELD_NUMBER: builtins.int
-    DIFFERS_FIELD_NUMBER: builtins.int
-    DIFFERING_FIELD_NUMBER: builtins.int
-    CONFIRMED_FIELD_NUMBER: builtins.int
-    differs: builtins.bool
+    ROWS_FIELD_NUMBER: _builtins.int
+    DIFFERS_FIELD_NUMBER: _builtins.int
+    DIFFERING_FIELD_NUMBER: _builtins.int
+    CONFIRMED_FIELD_NUMBER: _builtins.int
+    differs: _builtins.bool
     """The hash differs, so the other node must list its sleeping groups."""
-    @property
-    def rows(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___HeartbeatAnswerRow]: ...
-    @property
-    def differing(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def rows(self) -> _containers.RepeatedCompositeFieldContainer[Global___HeartbeatAnswerRow]: ...
+    @_builtins.property
+    def differing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The groups whose rows differ here. The other node must wake them."""
 
-    @property
-    def confirmed(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def confirmed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The leaderships that the sender's replicas follow."""
 
     def __init__(
         self,
         *,
-        rows: collections.abc.Iterable[global___HeartbeatAnswerRow] | None = ...,
-        differs: builtins.bool = ...,
-        differing: collections.abc.Iterable[builtins.int] | None = ...,
-        confirmed: collections.abc.Iterable[builtins.int] | None = ...,
+        rows: _abc.Iterable[Global___HeartbeatAnswerRow] | None = ...,
+        differs: _builtins.bool = ...,
+        differing: _abc.Iterable[_builtins.int] | None = ...,
+        confirmed: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["confirmed", b"confirmed", "differing", b"differing", "differs", b"differs", "rows", b"rows"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirmed", b"confirmed", "differing", b"differing", "differs", b"differs", "rows", b"rows"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___NodeHeartbeatAnswer = NodeHeartbeatAnswer
+Global___NodeHeartbeatAnswer: _TypeAlias = NodeHeartbeatAnswer  # noqa: Y015
 
-@typing.final
-class HeartbeatAnswerRow(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class HeartbeatAnswerRow(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    FROM_REPLICA_FIELD_NUMBER: builtins.int
-    TO_REPLICA_FIELD_NUMBER: builtins.int
-    TERM_FIELD_NUMBER: builtins.int
-    NOTE_FIELD_NUMBER: builtins.int
-    ANSWER_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    from_replica: builtins.int
-    to_replica: builtins.int
-    term: builtins.int
-    note: builtins.bytes
-    @property
-    def answer(self) -> global___HeartbeatResponse: ...
+    GROUP_FIELD_NUMBER: _builtins.int
+    FROM_REPLICA_FIELD_NUMBER: _builtins.int
+    TO_REPLICA_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    NOTE_FIELD_NUMBER: _builtins.int
+    ANSWER_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    from_replica: _builtins.int
+    to_replica: _builtins.int
+    term: _builtins.int
+    note: _builtins.bytes
+    @_builtins.property
+    def answer(self) -> Global___HeartbeatResponse: ...
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        from_replica: builtins.int = ...,
-        to_replica: builtins.int = ...,
-        term: builtins.int = ...,
-        note: builtins.bytes = ...,
-        answer: global___HeartbeatResponse | None = ...,
+        group: _builtins.int = ...,
+        from_replica: _builtins.int = ...,
+        to_replica: _builtins.int = ...,
+        term: _builtins.int = ...,
+        note: _builtins.bytes = ...,
+        answer: Global___HeartbeatResponse | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["answer", b"answer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["answer", b"answer", "from_replica", b"from_replica", "group", b"group", "note", b"note", "term", b"term", "to_replica", b"to_replica"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answer", b"answer", "from_replica", b"from_replica", "group", b"group", "note", b"note", "term", b"term", "to_replica", b"to_replica"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___HeartbeatAnswerRow = HeartbeatAnswerRow
+Global___HeartbeatAnswerRow: _TypeAlias = HeartbeatAnswerRow  # noqa: Y015
 
-@typing.final
-class FitnessReport(google.protobuf.message.Message):
+@_typing.final
+class FitnessReport(_message.Message):
     """consensus/transport/fitness.py describes the fields of the next three messages, and the states and causes."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STATE_FIELD_NUMBER: builtins.int
-    CAUSE_FIELD_NUMBER: builtins.int
-    SLOWDOWN_FIELD_NUMBER: builtins.int
-    PERFORMANCE_FIELD_NUMBER: builtins.int
-    OBSERVATION_FIELD_NUMBER: builtins.int
-    state: builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    SLOWDOWN_FIELD_NUMBER: _builtins.int
+    PERFORMANCE_FIELD_NUMBER: _builtins.int
+    OBSERVATION_FIELD_NUMBER: _builtins.int
+    state: _builtins.int
     """The sender's verdict."""
-    cause: builtins.int
-    slowdown: builtins.float
-    @property
-    def performance(self) -> global___Performance: ...
-    @property
-    def observation(self) -> global___Observation:
+    cause: _builtins.int
+    slowdown: _builtins.float
+    @_builtins.property
+    def performance(self) -> Global___Performance: ...
+    @_builtins.property
+    def observation(self) -> Global___Observation:
         """What the sender has measured of the receiver."""
 
     def __init__(
         self,
         *,
-        state: builtins.int = ...,
-        cause: builtins.int = ...,
-        slowdown: builtins.float = ...,
-        performance: global___Performance | None = ...,
-        observation: global___Observation | None = ...,
+        state: _builtins.int = ...,
+        cause: _builtins.int = ...,
+        slowdown: _builtins.float = ...,
+        performance: Global___Performance | None = ...,
+        observation: Global___Observation | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["observation", b"observation", "performance", b"performance"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cause", b"cause", "observation", b"observation", "performance", b"performance", "slowdown", b"slowdown", "state", b"state"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["observation", b"observation", "performance", b"performance"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "observation", b"observation", "performance", b"performance", "slowdown", b"slowdown", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___FitnessReport = FitnessReport
+Global___FitnessReport: _TypeAlias = FitnessReport  # noqa: Y015
 
-@typing.final
-class Performance(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Performance(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STORED_BYTES_PER_S_FIELD_NUMBER: builtins.int
-    CAPACITY_BYTES_PER_S_FIELD_NUMBER: builtins.int
-    CPU_RUNNING_FIELD_NUMBER: builtins.int
-    CPU_WAITING_FIELD_NUMBER: builtins.int
-    PAUSED_FIELD_NUMBER: builtins.int
-    stored_bytes_per_s: builtins.float
-    capacity_bytes_per_s: builtins.float
-    cpu_running: builtins.float
-    cpu_waiting: builtins.float
-    paused: builtins.float
+    STORED_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    CAPACITY_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    CPU_RUNNING_FIELD_NUMBER: _builtins.int
+    CPU_WAITING_FIELD_NUMBER: _builtins.int
+    PAUSED_FIELD_NUMBER: _builtins.int
+    stored_bytes_per_s: _builtins.float
+    capacity_bytes_per_s: _builtins.float
+    cpu_running: _builtins.float
+    cpu_waiting: _builtins.float
+    paused: _builtins.float
     def __init__(
         self,
         *,
-        stored_bytes_per_s: builtins.float = ...,
-        capacity_bytes_per_s: builtins.float = ...,
-        cpu_running: builtins.float = ...,
-        cpu_waiting: builtins.float = ...,
-        paused: builtins.float = ...,
+        stored_bytes_per_s: _builtins.float = ...,
+        capacity_bytes_per_s: _builtins.float = ...,
+        cpu_running: _builtins.float = ...,
+        cpu_waiting: _builtins.float = ...,
+        paused: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["capacity_bytes_per_s", b"capacity_bytes_per_s", "cpu_running", b"cpu_running", "cpu_waiting", b"cpu_waiting", "paused", b"paused", "stored_bytes_per_s", b"stored_bytes_per_s"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity_bytes_per_s", b"capacity_bytes_per_s", "cpu_running", b"cpu_running", "cpu_waiting", b"cpu_waiting", "paused", b"paused", "stored_bytes_per_s", b"stored_bytes_per_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Performance = Performance
+Global___Performance: _TypeAlias = Performance  # noqa: Y015
 
-@typing.final
-class Observation(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Observation(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    COMPLETE_FIELD_NUMBER: builtins.int
-    LAG_BYTES_FIELD_NUMBER: builtins.int
-    LAG_MS_FIELD_NUMBER: builtins.int
-    NEEDS_SNAPSHOT_FIELD_NUMBER: builtins.int
-    STUCK_FIELD_NUMBER: builtins.int
-    LIMITING_FIELD_NUMBER: builtins.int
-    PACED_FIELD_NUMBER: builtins.int
-    ADMITTED_BYTES_PER_S_FIELD_NUMBER: builtins.int
-    STORED_BYTES_PER_S_FIELD_NUMBER: builtins.int
-    BUSY_FIELD_NUMBER: builtins.int
-    OTHERS_BUSY_FIELD_NUMBER: builtins.int
-    complete: builtins.bool
-    lag_bytes: builtins.int
-    lag_ms: builtins.int
-    needs_snapshot: builtins.bool
-    stuck: builtins.bool
-    limiting: builtins.bool
-    paced: builtins.bool
-    admitted_bytes_per_s: builtins.float
-    stored_bytes_per_s: builtins.float
-    busy: builtins.float
-    others_busy: builtins.float
+    COMPLETE_FIELD_NUMBER: _builtins.int
+    LAG_BYTES_FIELD_NUMBER: _builtins.int
+    LAG_MS_FIELD_NUMBER: _builtins.int
+    NEEDS_SNAPSHOT_FIELD_NUMBER: _builtins.int
+    STUCK_FIELD_NUMBER: _builtins.int
+    LIMITING_FIELD_NUMBER: _builtins.int
+    PACED_FIELD_NUMBER: _builtins.int
+    ADMITTED_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    STORED_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    BUSY_FIELD_NUMBER: _builtins.int
+    OTHERS_BUSY_FIELD_NUMBER: _builtins.int
+    complete: _builtins.bool
+    lag_bytes: _builtins.int
+    lag_ms: _builtins.int
+    needs_snapshot: _builtins.bool
+    stuck: _builtins.bool
+    limiting: _builtins.bool
+    paced: _builtins.bool
+    admitted_bytes_per_s: _builtins.float
+    stored_bytes_per_s: _builtins.float
+    busy: _builtins.float
+    others_busy: _builtins.float
     def __init__(
         self,
         *,
-        complete: builtins.bool = ...,
-        lag_bytes: builtins.int = ...,
-        lag_ms: builtins.int = ...,
-        needs_snapshot: builtins.bool = ...,
-        stuck: builtins.bool = ...,
-        limiting: builtins.bool = ...,
-        paced: builtins.bool = ...,
-        admitted_bytes_per_s: builtins.float = ...,
-        stored_bytes_per_s: builtins.float = ...,
-        busy: builtins.float = ...,
-        others_busy: builtins.float = ...,
+        complete: _builtins.bool = ...,
+        lag_bytes: _builtins.int = ...,
+        lag_ms: _builtins.int = ...,
+        needs_snapshot: _builtins.bool = ...,
+        stuck: _builtins.bool = ...,
+        limiting: _builtins.bool = ...,
+        paced: _builtins.bool = ...,
+        admitted_bytes_per_s: _builtins.float = ...,
+        stored_bytes_per_s: _builtins.float = ...,
+        busy: _builtins.float = ...,
+        others_busy: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["admitted_bytes_per_s", b"admitted_bytes_per_s", "busy", b"busy", "complete", b"complete", "lag_bytes", b"lag_bytes", "lag_ms", b"lag_ms", "limiting", b"limiting", "needs_snapshot", b"needs_snapshot", "others_busy", b"others_busy", "paced", b"paced", "stored_bytes_per_s", b"stored_bytes_per_s", "stuck", b"stuck"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admitted_bytes_per_s", b"admitted_bytes_per_s", "busy", b"busy", "complete", b"complete", "lag_bytes", b"lag_bytes", "lag_ms", b"lag_ms", "limiting", b"limiting", "needs_snapshot", b"needs_snapshot", "others_busy", b"others_busy", "paced", b"paced", "stored_bytes_per_s", b"stored_bytes_per_s", "stuck", b"stuck"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Observation = Observation
+Global___Observation: _TypeAlias = Observation  # noqa: Y015
 
-@typing.final
-class SnapshotMeta(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SnapshotMeta(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    INDEX_FIELD_NUMBER: builtins.int
-    TERM_FIELD_NUMBER: builtins.int
-    SNAPSHOT_ID_FIELD_NUMBER: builtins.int
-    SIZE_BYTES_FIELD_NUMBER: builtins.int
-    CONFIGURATION_FIELD_NUMBER: builtins.int
-    index: builtins.int
-    term: builtins.int
-    snapshot_id: builtins.str
-    size_bytes: builtins.int
-    configuration: builtins.bytes
+    INDEX_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    CONFIGURATION_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
+    term: _builtins.int
+    snapshot_id: _builtins.str
+    size_bytes: _builtins.int
+    configuration: _builtins.bytes
     """Encoded as in the log (docs/formats.md, Configuration)."""
     def __init__(
         self,
         *,
-        index: builtins.int = ...,
-        term: builtins.int = ...,
-        snapshot_id: builtins.str = ...,
-        size_bytes: builtins.int = ...,
-        configuration: builtins.bytes = ...,
+        index: _builtins.int = ...,
+        term: _builtins.int = ...,
+        snapshot_id: _builtins.str = ...,
+        size_bytes: _builtins.int = ...,
+        configuration: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["configuration", b"configuration", "index", b"index", "size_bytes", b"size_bytes", "snapshot_id", b"snapshot_id", "term", b"term"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "index", b"index", "size_bytes", b"size_bytes", "snapshot_id", b"snapshot_id", "term", b"term"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SnapshotMeta = SnapshotMeta
+Global___SnapshotMeta: _TypeAlias = SnapshotMeta  # noqa: Y015
 
-@typing.final
-class SnapshotChunk(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SnapshotChunk(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    META_FIELD_NUMBER: builtins.int
-    OFFSET_FIELD_NUMBER: builtins.int
-    LENGTH_FIELD_NUMBER: builtins.int
-    CRC_FIELD_NUMBER: builtins.int
-    LAST_FIELD_NUMBER: builtins.int
-    offset: builtins.int
-    length: builtins.int
-    crc: builtins.int
+    META_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    LENGTH_FIELD_NUMBER: _builtins.int
+    CRC_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    offset: _builtins.int
+    length: _builtins.int
+    crc: _builtins.int
     """The CRC32C of this chunk."""
-    last: builtins.bool
-    @property
-    def meta(self) -> global___SnapshotMeta: ...
+    last: _builtins.bool
+    @_builtins.property
+    def meta(self) -> Global___SnapshotMeta: ...
     def __init__(
         self,
         *,
-        meta: global___SnapshotMeta | None = ...,
-        offset: builtins.int = ...,
-        length: builtins.int = ...,
-        crc: builtins.int = ...,
-        last: builtins.bool = ...,
+        meta: Global___SnapshotMeta | None = ...,
+        offset: _builtins.int = ...,
+        length: _builtins.int = ...,
+        crc: _builtins.int = ...,
+        last: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["meta", b"meta"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["crc", b"crc", "last", b"last", "length", b"length", "meta", b"meta", "offset", b"offset"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["meta", b"meta"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["crc", b"crc", "last", b"last", "length", b"length", "meta", b"meta", "offset", b"offset"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SnapshotChunk = SnapshotChunk
+Global___SnapshotChunk: _TypeAlias = SnapshotChunk  # noqa: Y015
 
-@typing.final
-class SnapshotAnswer(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SnapshotAnswer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SNAPSHOT_ID_FIELD_NUMBER: builtins.int
-    NEXT_OFFSET_FIELD_NUMBER: builtins.int
-    REFUSED_FIELD_NUMBER: builtins.int
-    INSTALLED_FIELD_NUMBER: builtins.int
-    INDEX_FIELD_NUMBER: builtins.int
-    snapshot_id: builtins.str
-    next_offset: builtins.int
+    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
+    NEXT_OFFSET_FIELD_NUMBER: _builtins.int
+    REFUSED_FIELD_NUMBER: _builtins.int
+    INSTALLED_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    snapshot_id: _builtins.str
+    next_offset: _builtins.int
     """The receiver holds all bytes before this offset."""
-    refused: builtins.bool
-    installed: builtins.bool
-    index: builtins.int
+    refused: _builtins.bool
+    installed: _builtins.bool
+    index: _builtins.int
     def __init__(
         self,
         *,
-        snapshot_id: builtins.str = ...,
-        next_offset: builtins.int = ...,
-        refused: builtins.bool = ...,
-        installed: builtins.bool = ...,
-        index: builtins.int = ...,
+        snapshot_id: _builtins.str = ...,
+        next_offset: _builtins.int = ...,
+        refused: _builtins.bool = ...,
+        installed: _builtins.bool = ...,
+        index: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["index", b"index", "installed", b"installed", "next_offset", b"next_offset", "refused", b"refused", "snapshot_id", b"snapshot_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "installed", b"installed", "next_offset", b"next_offset", "refused", b"refused", "snapshot_id", b"snapshot_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SnapshotAnswer = SnapshotAnswer
+Global___SnapshotAnswer: _TypeAlias = SnapshotAnswer  # noqa: Y015
 
-@typing.final
-class SnapshotRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SnapshotRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    INDEX_FIELD_NUMBER: builtins.int
-    index: builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    index: _builtins.int
     """The snapshot must cover at least this index."""
     def __init__(
         self,
         *,
-        index: builtins.int = ...,
+        index: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["index", b"index"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SnapshotRequest = SnapshotRequest
+Global___SnapshotRequest: _TypeAlias = SnapshotRequest  # noqa: Y015
 
-@typing.final
-class Report(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Report(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CONTENT_FIELD_NUMBER: builtins.int
-    content: builtins.bytes
+    CONTENT_FIELD_NUMBER: _builtins.int
+    content: _builtins.bytes
     """An opaque message between two replicas' state machines. At most 4 KiB."""
     def __init__(
         self,
         *,
-        content: builtins.bytes = ...,
+        content: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["content", b"content"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content", b"content"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Report = Report
+Global___Report: _TypeAlias = Report  # noqa: Y015

@@ -5,42 +5,50 @@ The wire format between replicas, version 1. Frames are sent on dedicated connec
 prefix, a serialized Header, and the entry payloads or snapshot bytes in header order (docs/formats.md).
 """
 
-import abc
-import collections.abc
-import paramserver.consensus.v1.consensus_pb2
-import grpc
-import grpc.aio
-import typing
+from collections import abc as _abc
+from paramserver.consensus.v1 import consensus_pb2 as _consensus_pb2
+from grpc import aio as _aio
+import abc as _abc_1
+import grpc as _grpc
+import sys
+import typing as _typing
 
-_T = typing.TypeVar("_T")
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
+else:
+    from typing_extensions import Self as _Self
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+_T = _typing.TypeVar("_T")
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
+GRPC_GENERATED_VERSION: str
+GRPC_VERSION: str
+
 class PeerStub:
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    Introduce: grpc.UnaryUnaryMultiCallable[
-        paramserver.consensus.v1.consensus_pb2.IntroduceRequest,
-        paramserver.consensus.v1.consensus_pb2.IntroduceResponse,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> PeerAsyncStub: ...
+    Introduce: _grpc.UnaryUnaryMultiCallable[_consensus_pb2.IntroduceRequest, _consensus_pb2.IntroduceResponse]
     """The handshake between two nodes. They exchange identities, and the responder reports its port for frames."""
 
-class PeerAsyncStub:
-    Introduce: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.consensus.v1.consensus_pb2.IntroduceRequest,
-        paramserver.consensus.v1.consensus_pb2.IntroduceResponse,
-    ]
+@_typing.type_check_only
+class PeerAsyncStub(PeerStub):
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Introduce: _aio.UnaryUnaryMultiCallable[_consensus_pb2.IntroduceRequest, _consensus_pb2.IntroduceResponse]  # type: ignore[assignment]
     """The handshake between two nodes. They exchange identities, and the responder reports its port for frames."""
 
-class PeerServicer(metaclass=abc.ABCMeta):
-    @abc.abstractmethod
+class PeerServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
     def Introduce(
         self,
-        request: paramserver.consensus.v1.consensus_pb2.IntroduceRequest,
+        request: _consensus_pb2.IntroduceRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.consensus.v1.consensus_pb2.IntroduceResponse, collections.abc.Awaitable[paramserver.consensus.v1.consensus_pb2.IntroduceResponse]]:
+    ) -> _typing.Union[_consensus_pb2.IntroduceResponse, _abc.Awaitable[_consensus_pb2.IntroduceResponse]]:
         """The handshake between two nodes. They exchange identities, and the responder reports its port for frames."""
 
-def add_PeerServicer_to_server(servicer: PeerServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_PeerServicer_to_server(servicer: PeerServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

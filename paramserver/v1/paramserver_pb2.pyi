@@ -6,28 +6,28 @@ The wire format between servers, workers and administrative clients, version 1. 
 generated parser accepts any other valid encoding of the same message. docs/protocol.md explains how to write a client.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _DType:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _DTypeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_DType.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _DTypeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DType.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     DTYPE_UNSPECIFIED: _DType.ValueType  # 0
     FLOAT32: _DType.ValueType  # 1
 
@@ -36,14 +36,14 @@ class DType(_DType, metaclass=_DTypeEnumTypeWrapper):
 
 DTYPE_UNSPECIFIED: DType.ValueType  # 0
 FLOAT32: DType.ValueType  # 1
-global___DType = DType
+Global___DType: _TypeAlias = DType  # noqa: Y015
 
 class _Reduction:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _ReductionEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Reduction.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _ReductionEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Reduction.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     REDUCTION_UNSPECIFIED: _Reduction.ValueType  # 0
     MEAN: _Reduction.ValueType  # 1
     SUM: _Reduction.ValueType  # 2
@@ -53,14 +53,14 @@ class Reduction(_Reduction, metaclass=_ReductionEnumTypeWrapper): ...
 REDUCTION_UNSPECIFIED: Reduction.ValueType  # 0
 MEAN: Reduction.ValueType  # 1
 SUM: Reduction.ValueType  # 2
-global___Reduction = Reduction
+Global___Reduction: _TypeAlias = Reduction  # noqa: Y015
 
 class _NonFinitePolicy:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _NonFinitePolicyEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_NonFinitePolicy.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _NonFinitePolicyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NonFinitePolicy.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     NON_FINITE_UNSPECIFIED: _NonFinitePolicy.ValueType  # 0
     REJECT: _NonFinitePolicy.ValueType  # 1
     SKIP: _NonFinitePolicy.ValueType  # 2
@@ -72,14 +72,14 @@ NON_FINITE_UNSPECIFIED: NonFinitePolicy.ValueType  # 0
 REJECT: NonFinitePolicy.ValueType  # 1
 SKIP: NonFinitePolicy.ValueType  # 2
 ALLOW: NonFinitePolicy.ValueType  # 3
-global___NonFinitePolicy = NonFinitePolicy
+Global___NonFinitePolicy: _TypeAlias = NonFinitePolicy  # noqa: Y015
 
 class _Codec:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _CodecEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Codec.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _CodecEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Codec.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     CODEC_UNSPECIFIED: _Codec.ValueType  # 0
     FP32: _Codec.ValueType  # 1
     BF16: _Codec.ValueType  # 2
@@ -98,14 +98,14 @@ BF16: Codec.ValueType  # 2
 FP16: Codec.ValueType  # 3
 INT8: Codec.ValueType  # 4
 TOPK: Codec.ValueType  # 5
-global___Codec = Codec
+Global___Codec: _TypeAlias = Codec  # noqa: Y015
 
 class _Mode:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _ModeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Mode.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _ModeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Mode.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     MODE_UNSPECIFIED: _Mode.ValueType  # 0
     FIXED: _Mode.ValueType  # 1
     ELASTIC: _Mode.ValueType  # 2
@@ -126,14 +126,14 @@ PUBLISHED: Mode.ValueType  # 3
 ROUNDS: Mode.ValueType  # 4
 ASP: Mode.ValueType  # 50
 SSP: Mode.ValueType  # 51
-global___Mode = Mode
+Global___Mode: _TypeAlias = Mode  # noqa: Y015
 
 class _NodeState:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _NodeStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_NodeState.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _NodeStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_NodeState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     NODE_STATE_UNSPECIFIED: _NodeState.ValueType  # 0
     NODE_ACTIVE: _NodeState.ValueType  # 1
     NODE_NO_LEADERS: _NodeState.ValueType  # 2
@@ -151,14 +151,14 @@ NODE_NO_LEADERS: NodeState.ValueType  # 2
 NODE_DRAINING: NodeState.ValueType  # 3
 """Receives no new replicas, and its replicas move to other nodes."""
 NODE_REMOVED: NodeState.ValueType  # 4
-global___NodeState = NodeState
+Global___NodeState: _TypeAlias = NodeState  # noqa: Y015
 
 class _MemberRole:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _MemberRoleEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_MemberRole.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _MemberRoleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MemberRole.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     MEMBER_ROLE_UNSPECIFIED: _MemberRole.ValueType  # 0
     VOTER: _MemberRole.ValueType  # 1
     LEARNER: _MemberRole.ValueType  # 2
@@ -176,14 +176,14 @@ OUTGOING: MemberRole.ValueType  # 3
 """Votes until the joint configuration ends, and then leaves the group."""
 INCOMING: MemberRole.ValueType  # 4
 """Votes only in the new half of a joint configuration."""
-global___MemberRole = MemberRole
+Global___MemberRole: _TypeAlias = MemberRole  # noqa: Y015
 
 class _LaneAnswer:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _LaneAnswerEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_LaneAnswer.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _LaneAnswerEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LaneAnswer.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     LANE_ANSWER_UNSPECIFIED: _LaneAnswer.ValueType  # 0
     LANE_TAKEN: _LaneAnswer.ValueType  # 1
     LANE_DECLINED: _LaneAnswer.ValueType  # 2
@@ -193,14 +193,14 @@ class LaneAnswer(_LaneAnswer, metaclass=_LaneAnswerEnumTypeWrapper): ...
 LANE_ANSWER_UNSPECIFIED: LaneAnswer.ValueType  # 0
 LANE_TAKEN: LaneAnswer.ValueType  # 1
 LANE_DECLINED: LaneAnswer.ValueType  # 2
-global___LaneAnswer = LaneAnswer
+Global___LaneAnswer: _TypeAlias = LaneAnswer  # noqa: Y015
 
 class _PushKind:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _PushKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_PushKind.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _PushKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_PushKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     PUSH_KIND_UNSPECIFIED: _PushKind.ValueType  # 0
     GRADIENT: _PushKind.ValueType  # 1
     SKIP_STEP: _PushKind.ValueType  # 2
@@ -223,14 +223,14 @@ INITIAL: PushKind.ValueType  # 4
 RELEASE: PushKind.ValueType  # 5
 REWIND: PushKind.ValueType  # 6
 PARTIAL: PushKind.ValueType  # 7
-global___PushKind = PushKind
+Global___PushKind: _TypeAlias = PushKind  # noqa: Y015
 
 class _BlockStatus:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _BlockStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_BlockStatus.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _BlockStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_BlockStatus.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     BLOCK_STATUS_UNSPECIFIED: _BlockStatus.ValueType  # 0
     APPLIED: _BlockStatus.ValueType  # 1
     DUPLICATE: _BlockStatus.ValueType  # 2
@@ -258,532 +258,586 @@ SUMMED: BlockStatus.ValueType  # 8
 RELEASED: BlockStatus.ValueType  # 9
 RESEND: BlockStatus.ValueType  # 10
 TIMES: BlockStatus.ValueType  # 11
-global___BlockStatus = BlockStatus
+Global___BlockStatus: _TypeAlias = BlockStatus  # noqa: Y015
 
-@typing.final
-class ErrorDetail(google.protobuf.message.Message):
+@_typing.final
+class ErrorDetail(_message.Message):
     """The details of an error. Every failed call carries them in the trailing metadata `paramserver-error-bin`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REASON_FIELD_NUMBER: builtins.int
-    FIELD_FIELD_NUMBER: builtins.int
-    EXPECTED_FIELD_NUMBER: builtins.int
-    RECEIVED_FIELD_NUMBER: builtins.int
-    HINT_FIELD_NUMBER: builtins.int
-    LEADER_ADDRESS_FIELD_NUMBER: builtins.int
-    GROUP_FIELD_NUMBER: builtins.int
-    TERM_FIELD_NUMBER: builtins.int
-    VIEW_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    RETRY_AFTER_MS_FIELD_NUMBER: builtins.int
-    HOLDER_FIELD_NUMBER: builtins.int
-    LEASE_ENDS_MS_FIELD_NUMBER: builtins.int
-    EPOCH_FIELD_NUMBER: builtins.int
-    RANK_FIELD_NUMBER: builtins.int
-    HOLDER_NAME_FIELD_NUMBER: builtins.int
-    CONDITION_FIELD_NUMBER: builtins.int
-    FEATURE_FIELD_NUMBER: builtins.int
-    APPLIED_FIELD_NUMBER: builtins.int
-    reason: builtins.str
+    REASON_FIELD_NUMBER: _builtins.int
+    FIELD_FIELD_NUMBER: _builtins.int
+    EXPECTED_FIELD_NUMBER: _builtins.int
+    RECEIVED_FIELD_NUMBER: _builtins.int
+    HINT_FIELD_NUMBER: _builtins.int
+    LEADER_ADDRESS_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    RETRY_AFTER_MS_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    LEASE_ENDS_MS_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
+    HOLDER_NAME_FIELD_NUMBER: _builtins.int
+    CONDITION_FIELD_NUMBER: _builtins.int
+    FEATURE_FIELD_NUMBER: _builtins.int
+    APPLIED_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
     """A name such as NOT_LEADER or VIEW_CHANGED. common/errors.py lists all names."""
-    field: builtins.str
-    expected: builtins.str
-    received: builtins.str
-    hint: builtins.str
-    leader_address: builtins.str
-    group: builtins.int
-    term: builtins.int
-    view: builtins.int
-    version: builtins.int
-    retry_after_ms: builtins.int
-    holder: builtins.str
-    lease_ends_ms: builtins.int
+    field: _builtins.str
+    expected: _builtins.str
+    received: _builtins.str
+    hint: _builtins.str
+    leader_address: _builtins.str
+    group: _builtins.int
+    term: _builtins.int
+    view: _builtins.int
+    version: _builtins.int
+    retry_after_ms: _builtins.int
+    holder: _builtins.str
+    lease_ends_ms: _builtins.int
     """The remaining time of the lease."""
-    epoch: builtins.int
-    rank: builtins.int
-    holder_name: builtins.str
+    epoch: _builtins.int
+    rank: _builtins.int
+    holder_name: _builtins.str
     """With RANK_TAKEN, the name of the session that `holder` describes."""
-    condition: builtins.str
+    condition: _builtins.str
     """A name such as PINNED that narrows the reason, or empty. common/conditions.py lists all names. Servers before 0.11.0
     leave the field unset.
     """
-    feature: builtins.str
+    feature: _builtins.str
     """With the condition OLDER_SERVER, the missing feature if it has a name."""
-    applied: builtins.int
+    applied: _builtins.int
     """With UNCONFIRMED, the last log entry that the replica has applied."""
     def __init__(
         self,
         *,
-        reason: builtins.str = ...,
-        field: builtins.str = ...,
-        expected: builtins.str = ...,
-        received: builtins.str = ...,
-        hint: builtins.str = ...,
-        leader_address: builtins.str = ...,
-        group: builtins.int = ...,
-        term: builtins.int = ...,
-        view: builtins.int = ...,
-        version: builtins.int = ...,
-        retry_after_ms: builtins.int = ...,
-        holder: builtins.str = ...,
-        lease_ends_ms: builtins.int = ...,
-        epoch: builtins.int = ...,
-        rank: builtins.int = ...,
-        holder_name: builtins.str = ...,
-        condition: builtins.str | None = ...,
-        feature: builtins.str = ...,
-        applied: builtins.int = ...,
+        reason: _builtins.str = ...,
+        field: _builtins.str = ...,
+        expected: _builtins.str = ...,
+        received: _builtins.str = ...,
+        hint: _builtins.str = ...,
+        leader_address: _builtins.str = ...,
+        group: _builtins.int = ...,
+        term: _builtins.int = ...,
+        view: _builtins.int = ...,
+        version: _builtins.int = ...,
+        retry_after_ms: _builtins.int = ...,
+        holder: _builtins.str = ...,
+        lease_ends_ms: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        rank: _builtins.int = ...,
+        holder_name: _builtins.str = ...,
+        condition: _builtins.str | None = ...,
+        feature: _builtins.str = ...,
+        applied: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_condition", b"_condition", "condition", b"condition"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_condition", b"_condition", "applied", b"applied", "condition", b"condition", "epoch", b"epoch", "expected", b"expected", "feature", b"feature", "field", b"field", "group", b"group", "hint", b"hint", "holder", b"holder", "holder_name", b"holder_name", "leader_address", b"leader_address", "lease_ends_ms", b"lease_ends_ms", "rank", b"rank", "reason", b"reason", "received", b"received", "retry_after_ms", b"retry_after_ms", "term", b"term", "version", b"version", "view", b"view"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_condition", b"_condition"]) -> typing.Literal["condition"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_condition", b"_condition", "condition", b"condition"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_condition", b"_condition", "applied", b"applied", "condition", b"condition", "epoch", b"epoch", "expected", b"expected", "feature", b"feature", "field", b"field", "group", b"group", "hint", b"hint", "holder", b"holder", "holder_name", b"holder_name", "leader_address", b"leader_address", "lease_ends_ms", b"lease_ends_ms", "rank", b"rank", "reason", b"reason", "received", b"received", "retry_after_ms", b"retry_after_ms", "term", b"term", "version", b"version", "view", b"view"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__condition: _TypeAlias = _typing.Literal["condition"]  # noqa: Y015
+    _WhichOneofArgType__condition: _TypeAlias = _typing.Literal["_condition", b"_condition"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__condition) -> _WhichOneofReturnType__condition | None: ...
 
-global___ErrorDetail = ErrorDetail
+Global___ErrorDetail: _TypeAlias = ErrorDetail  # noqa: Y015
 
-@typing.final
-class TensorSpec(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TensorSpec(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    SHAPE_FIELD_NUMBER: builtins.int
-    DTYPE_FIELD_NUMBER: builtins.int
-    GROUP_FIELD_NUMBER: builtins.int
-    BUFFER_FIELD_NUMBER: builtins.int
-    ALIASES_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    dtype: global___DType.ValueType
-    group: builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    SHAPE_FIELD_NUMBER: _builtins.int
+    DTYPE_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    BUFFER_FIELD_NUMBER: _builtins.int
+    ALIASES_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    dtype: Global___DType.ValueType
+    group: _builtins.int
     """The index of the tensor's parameter group, if the model has parameter groups."""
-    buffer: builtins.bool
+    buffer: _builtins.bool
     """A buffer is not trained. A push replaces its values. Buffers are listed after all other tensors."""
-    @property
-    def shape(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
-    @property
-    def aliases(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def shape(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def aliases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The other names of a tied tensor, which are used when weights are exported."""
 
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        shape: collections.abc.Iterable[builtins.int] | None = ...,
-        dtype: global___DType.ValueType = ...,
-        group: builtins.int = ...,
-        buffer: builtins.bool = ...,
-        aliases: collections.abc.Iterable[builtins.str] | None = ...,
+        name: _builtins.str = ...,
+        shape: _abc.Iterable[_builtins.int] | None = ...,
+        dtype: Global___DType.ValueType = ...,
+        group: _builtins.int = ...,
+        buffer: _builtins.bool = ...,
+        aliases: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["aliases", b"aliases", "buffer", b"buffer", "dtype", b"dtype", "group", b"group", "name", b"name", "shape", b"shape"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["aliases", b"aliases", "buffer", b"buffer", "dtype", b"dtype", "group", b"group", "name", b"name", "shape", b"shape"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TensorSpec = TensorSpec
+Global___TensorSpec: _TypeAlias = TensorSpec  # noqa: Y015
 
-@typing.final
-class Sgd(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Sgd(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LEARNING_RATE_FIELD_NUMBER: builtins.int
-    WEIGHT_DECAY_FIELD_NUMBER: builtins.int
-    learning_rate: builtins.float
-    weight_decay: builtins.float
+    LEARNING_RATE_FIELD_NUMBER: _builtins.int
+    WEIGHT_DECAY_FIELD_NUMBER: _builtins.int
+    learning_rate: _builtins.float
+    weight_decay: _builtins.float
     def __init__(
         self,
         *,
-        learning_rate: builtins.float = ...,
-        weight_decay: builtins.float = ...,
+        learning_rate: _builtins.float = ...,
+        weight_decay: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["learning_rate", b"learning_rate", "weight_decay", b"weight_decay"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["learning_rate", b"learning_rate", "weight_decay", b"weight_decay"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Sgd = Sgd
+Global___Sgd: _TypeAlias = Sgd  # noqa: Y015
 
-@typing.final
-class Momentum(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Momentum(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LEARNING_RATE_FIELD_NUMBER: builtins.int
-    MOMENTUM_FIELD_NUMBER: builtins.int
-    NESTEROV_FIELD_NUMBER: builtins.int
-    WEIGHT_DECAY_FIELD_NUMBER: builtins.int
-    learning_rate: builtins.float
-    momentum: builtins.float
-    nesterov: builtins.bool
-    weight_decay: builtins.float
+    LEARNING_RATE_FIELD_NUMBER: _builtins.int
+    MOMENTUM_FIELD_NUMBER: _builtins.int
+    NESTEROV_FIELD_NUMBER: _builtins.int
+    WEIGHT_DECAY_FIELD_NUMBER: _builtins.int
+    learning_rate: _builtins.float
+    momentum: _builtins.float
+    nesterov: _builtins.bool
+    weight_decay: _builtins.float
     def __init__(
         self,
         *,
-        learning_rate: builtins.float = ...,
-        momentum: builtins.float = ...,
-        nesterov: builtins.bool = ...,
-        weight_decay: builtins.float = ...,
+        learning_rate: _builtins.float = ...,
+        momentum: _builtins.float = ...,
+        nesterov: _builtins.bool = ...,
+        weight_decay: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["learning_rate", b"learning_rate", "momentum", b"momentum", "nesterov", b"nesterov", "weight_decay", b"weight_decay"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["learning_rate", b"learning_rate", "momentum", b"momentum", "nesterov", b"nesterov", "weight_decay", b"weight_decay"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Momentum = Momentum
+Global___Momentum: _TypeAlias = Momentum  # noqa: Y015
 
-@typing.final
-class Adam(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Adam(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LEARNING_RATE_FIELD_NUMBER: builtins.int
-    BETA1_FIELD_NUMBER: builtins.int
-    BETA2_FIELD_NUMBER: builtins.int
-    EPSILON_FIELD_NUMBER: builtins.int
-    WEIGHT_DECAY_FIELD_NUMBER: builtins.int
-    learning_rate: builtins.float
-    beta1: builtins.float
-    beta2: builtins.float
-    epsilon: builtins.float
-    weight_decay: builtins.float
+    LEARNING_RATE_FIELD_NUMBER: _builtins.int
+    BETA1_FIELD_NUMBER: _builtins.int
+    BETA2_FIELD_NUMBER: _builtins.int
+    EPSILON_FIELD_NUMBER: _builtins.int
+    WEIGHT_DECAY_FIELD_NUMBER: _builtins.int
+    learning_rate: _builtins.float
+    beta1: _builtins.float
+    beta2: _builtins.float
+    epsilon: _builtins.float
+    weight_decay: _builtins.float
     def __init__(
         self,
         *,
-        learning_rate: builtins.float = ...,
-        beta1: builtins.float = ...,
-        beta2: builtins.float = ...,
-        epsilon: builtins.float = ...,
-        weight_decay: builtins.float = ...,
+        learning_rate: _builtins.float = ...,
+        beta1: _builtins.float = ...,
+        beta2: _builtins.float = ...,
+        epsilon: _builtins.float = ...,
+        weight_decay: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["beta1", b"beta1", "beta2", b"beta2", "epsilon", b"epsilon", "learning_rate", b"learning_rate", "weight_decay", b"weight_decay"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["beta1", b"beta1", "beta2", b"beta2", "epsilon", b"epsilon", "learning_rate", b"learning_rate", "weight_decay", b"weight_decay"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Adam = Adam
+Global___Adam: _TypeAlias = Adam  # noqa: Y015
 
-@typing.final
-class NamedOptimizer(google.protobuf.message.Message):
+@_typing.final
+class NamedOptimizer(_message.Message):
     """Any other optimizer (paramserver/numerics/optimizers/), with its parameters in order. A flag is 0 or 1."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KIND_FIELD_NUMBER: builtins.int
-    PARAMETERS_FIELD_NUMBER: builtins.int
-    kind: builtins.str
-    @property
-    def parameters(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Parameter]: ...
+    KIND_FIELD_NUMBER: _builtins.int
+    PARAMETERS_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    @_builtins.property
+    def parameters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Parameter]: ...
     def __init__(
         self,
         *,
-        kind: builtins.str = ...,
-        parameters: collections.abc.Iterable[global___Parameter] | None = ...,
+        kind: _builtins.str = ...,
+        parameters: _abc.Iterable[Global___Parameter] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["kind", b"kind", "parameters", b"parameters"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "parameters", b"parameters"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___NamedOptimizer = NamedOptimizer
+Global___NamedOptimizer: _TypeAlias = NamedOptimizer  # noqa: Y015
 
-@typing.final
-class Parameter(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Parameter(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    value: builtins.float
+    NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    value: _builtins.float
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        value: builtins.float = ...,
+        name: _builtins.str = ...,
+        value: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Parameter = Parameter
+Global___Parameter: _TypeAlias = Parameter  # noqa: Y015
 
-@typing.final
-class OptimizerSpec(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class OptimizerSpec(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SGD_FIELD_NUMBER: builtins.int
-    MOMENTUM_FIELD_NUMBER: builtins.int
-    ADAM_FIELD_NUMBER: builtins.int
-    NAMED_FIELD_NUMBER: builtins.int
-    GROUPED_FIELD_NUMBER: builtins.int
-    WITH_TABLES_FIELD_NUMBER: builtins.int
-    WITH_HISTORY_FIELD_NUMBER: builtins.int
-    @property
-    def sgd(self) -> global___Sgd: ...
-    @property
-    def momentum(self) -> global___Momentum: ...
-    @property
-    def adam(self) -> global___Adam: ...
-    @property
-    def named(self) -> global___NamedOptimizer: ...
-    @property
-    def grouped(self) -> global___GroupedOptimizer: ...
-    @property
-    def with_tables(self) -> global___WithTables: ...
-    @property
-    def with_history(self) -> global___OptimizerSpec: ...
+    SGD_FIELD_NUMBER: _builtins.int
+    MOMENTUM_FIELD_NUMBER: _builtins.int
+    ADAM_FIELD_NUMBER: _builtins.int
+    NAMED_FIELD_NUMBER: _builtins.int
+    GROUPED_FIELD_NUMBER: _builtins.int
+    WITH_TABLES_FIELD_NUMBER: _builtins.int
+    WITH_HISTORY_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def sgd(self) -> Global___Sgd: ...
+    @_builtins.property
+    def momentum(self) -> Global___Momentum: ...
+    @_builtins.property
+    def adam(self) -> Global___Adam: ...
+    @_builtins.property
+    def named(self) -> Global___NamedOptimizer: ...
+    @_builtins.property
+    def grouped(self) -> Global___GroupedOptimizer: ...
+    @_builtins.property
+    def with_tables(self) -> Global___WithTables: ...
+    @_builtins.property
+    def with_history(self) -> Global___OptimizerSpec: ...
     def __init__(
         self,
         *,
-        sgd: global___Sgd | None = ...,
-        momentum: global___Momentum | None = ...,
-        adam: global___Adam | None = ...,
-        named: global___NamedOptimizer | None = ...,
-        grouped: global___GroupedOptimizer | None = ...,
-        with_tables: global___WithTables | None = ...,
-        with_history: global___OptimizerSpec | None = ...,
+        sgd: Global___Sgd | None = ...,
+        momentum: Global___Momentum | None = ...,
+        adam: Global___Adam | None = ...,
+        named: Global___NamedOptimizer | None = ...,
+        grouped: Global___GroupedOptimizer | None = ...,
+        with_tables: Global___WithTables | None = ...,
+        with_history: Global___OptimizerSpec | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["adam", b"adam", "grouped", b"grouped", "kind", b"kind", "momentum", b"momentum", "named", b"named", "sgd", b"sgd", "with_history", b"with_history", "with_tables", b"with_tables"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["adam", b"adam", "grouped", b"grouped", "kind", b"kind", "momentum", b"momentum", "named", b"named", "sgd", b"sgd", "with_history", b"with_history", "with_tables", b"with_tables"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["sgd", "momentum", "adam", "named", "grouped", "with_tables", "with_history"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["adam", b"adam", "grouped", b"grouped", "kind", b"kind", "momentum", b"momentum", "named", b"named", "sgd", b"sgd", "with_history", b"with_history", "with_tables", b"with_tables"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adam", b"adam", "grouped", b"grouped", "kind", b"kind", "momentum", b"momentum", "named", b"named", "sgd", b"sgd", "with_history", b"with_history", "with_tables", b"with_tables"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["sgd", "momentum", "adam", "named", "grouped", "with_tables", "with_history"]  # noqa: Y015
+    _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
-global___OptimizerSpec = OptimizerSpec
+Global___OptimizerSpec: _TypeAlias = OptimizerSpec  # noqa: Y015
 
-@typing.final
-class WithTables(google.protobuf.message.Message):
+@_typing.final
+class WithTables(_message.Message):
     """`with_history` wraps the optimizer of a model that would be trained or changed wrongly without `ModelSpec.history`.
     Wraps the optimizer of a model with embedding tables. Each table is the JSON text of its specification. WithTables
     and GroupedOptimizer are optimizer kinds so that older servers and clients reject the model, instead of ignoring its
     tables or parameter groups.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    OPTIMIZER_FIELD_NUMBER: builtins.int
-    TABLES_FIELD_NUMBER: builtins.int
-    @property
-    def optimizer(self) -> global___OptimizerSpec: ...
-    @property
-    def tables(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    OPTIMIZER_FIELD_NUMBER: _builtins.int
+    TABLES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def optimizer(self) -> Global___OptimizerSpec: ...
+    @_builtins.property
+    def tables(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        optimizer: global___OptimizerSpec | None = ...,
-        tables: collections.abc.Iterable[builtins.str] | None = ...,
+        optimizer: Global___OptimizerSpec | None = ...,
+        tables: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["optimizer", b"optimizer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["optimizer", b"optimizer", "tables", b"tables"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["optimizer", b"optimizer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["optimizer", b"optimizer", "tables", b"tables"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___WithTables = WithTables
+Global___WithTables: _TypeAlias = WithTables  # noqa: Y015
 
-@typing.final
-class GroupedOptimizer(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GroupedOptimizer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DEFAULTS_FIELD_NUMBER: builtins.int
-    GROUPS_FIELD_NUMBER: builtins.int
-    @property
-    def defaults(self) -> global___OptimizerSpec: ...
-    @property
-    def groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___OptimizerSpec]: ...
+    DEFAULTS_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def defaults(self) -> Global___OptimizerSpec: ...
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___OptimizerSpec]: ...
     def __init__(
         self,
         *,
-        defaults: global___OptimizerSpec | None = ...,
-        groups: collections.abc.Iterable[global___OptimizerSpec] | None = ...,
+        defaults: Global___OptimizerSpec | None = ...,
+        groups: _abc.Iterable[Global___OptimizerSpec] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["defaults", b"defaults"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["defaults", b"defaults", "groups", b"groups"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["defaults", b"defaults"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["defaults", b"defaults", "groups", b"groups"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GroupedOptimizer = GroupedOptimizer
+Global___GroupedOptimizer: _TypeAlias = GroupedOptimizer  # noqa: Y015
 
-@typing.final
-class ModelSpec(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ModelSpec(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    TENSORS_FIELD_NUMBER: builtins.int
-    OPTIMIZER_FIELD_NUMBER: builtins.int
-    RANKS_FIELD_NUMBER: builtins.int
-    REDUCTION_FIELD_NUMBER: builtins.int
-    NON_FINITE_FIELD_NUMBER: builtins.int
-    BLOCK_BYTES_FIELD_NUMBER: builtins.int
-    LOG_CODEC_FIELD_NUMBER: builtins.int
-    MODE_FIELD_NUMBER: builtins.int
-    MIN_WORKERS_FIELD_NUMBER: builtins.int
-    GRACE_MS_FIELD_NUMBER: builtins.int
-    STALENESS_FIELD_NUMBER: builtins.int
-    HISTORY_FIELD_NUMBER: builtins.int
-    INTERNAL_FIELD_NUMBER: builtins.int
-    CARD_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    ranks: builtins.int
-    reduction: global___Reduction.ValueType
-    non_finite: global___NonFinitePolicy.ValueType
-    block_bytes: builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    TENSORS_FIELD_NUMBER: _builtins.int
+    OPTIMIZER_FIELD_NUMBER: _builtins.int
+    RANKS_FIELD_NUMBER: _builtins.int
+    REDUCTION_FIELD_NUMBER: _builtins.int
+    NON_FINITE_FIELD_NUMBER: _builtins.int
+    BLOCK_BYTES_FIELD_NUMBER: _builtins.int
+    LOG_CODEC_FIELD_NUMBER: _builtins.int
+    MODE_FIELD_NUMBER: _builtins.int
+    MIN_WORKERS_FIELD_NUMBER: _builtins.int
+    GRACE_MS_FIELD_NUMBER: _builtins.int
+    STALENESS_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
+    INTERNAL_FIELD_NUMBER: _builtins.int
+    CARD_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    ranks: _builtins.int
+    reduction: Global___Reduction.ValueType
+    non_finite: Global___NonFinitePolicy.ValueType
+    block_bytes: _builtins.int
     """A multiple of 4096. The default is 1 MiB."""
-    log_codec: global___Codec.ValueType
+    log_codec: Global___Codec.ValueType
     """The encoding of the sums in the log. Every replica applies the decoded values."""
-    mode: global___Mode.ValueType
-    min_workers: builtins.int
+    mode: Global___Mode.ValueType
+    min_workers: _builtins.int
     """The minimum number of workers for a step. Not used in FIXED mode."""
-    grace_ms: builtins.int
+    grace_ms: _builtins.int
     """In ROUNDS mode, how long a round waits for more workers once `min_workers` are ready."""
-    staleness: builtins.int
+    staleness: _builtins.int
     """In SSP mode, how many steps a rank may be ahead of the slowest rank."""
-    history: builtins.str
+    history: _builtins.str
     """The changes that the model has had, as JSON (paramserver/model/history.py). Empty if the model has no record."""
-    internal: builtins.bool
+    internal: _builtins.bool
     """Whether a model named OWNER.buffers or OWNER.N belongs to OWNER. It is absent if its creator did not record that."""
-    card: builtins.str
+    card: _builtins.str
     """What the weights mean, such as the class names, as JSON. The servers store it and never interpret it."""
-    @property
-    def tensors(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TensorSpec]: ...
-    @property
-    def optimizer(self) -> global___OptimizerSpec: ...
+    @_builtins.property
+    def tensors(self) -> _containers.RepeatedCompositeFieldContainer[Global___TensorSpec]: ...
+    @_builtins.property
+    def optimizer(self) -> Global___OptimizerSpec: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        tensors: collections.abc.Iterable[global___TensorSpec] | None = ...,
-        optimizer: global___OptimizerSpec | None = ...,
-        ranks: builtins.int = ...,
-        reduction: global___Reduction.ValueType = ...,
-        non_finite: global___NonFinitePolicy.ValueType = ...,
-        block_bytes: builtins.int = ...,
-        log_codec: global___Codec.ValueType = ...,
-        mode: global___Mode.ValueType = ...,
-        min_workers: builtins.int = ...,
-        grace_ms: builtins.int = ...,
-        staleness: builtins.int = ...,
-        history: builtins.str = ...,
-        internal: builtins.bool | None = ...,
-        card: builtins.str = ...,
+        name: _builtins.str = ...,
+        tensors: _abc.Iterable[Global___TensorSpec] | None = ...,
+        optimizer: Global___OptimizerSpec | None = ...,
+        ranks: _builtins.int = ...,
+        reduction: Global___Reduction.ValueType = ...,
+        non_finite: Global___NonFinitePolicy.ValueType = ...,
+        block_bytes: _builtins.int = ...,
+        log_codec: Global___Codec.ValueType = ...,
+        mode: Global___Mode.ValueType = ...,
+        min_workers: _builtins.int = ...,
+        grace_ms: _builtins.int = ...,
+        staleness: _builtins.int = ...,
+        history: _builtins.str = ...,
+        internal: _builtins.bool | None = ...,
+        card: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_internal", b"_internal", "internal", b"internal", "optimizer", b"optimizer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_internal", b"_internal", "block_bytes", b"block_bytes", "card", b"card", "grace_ms", b"grace_ms", "history", b"history", "internal", b"internal", "log_codec", b"log_codec", "min_workers", b"min_workers", "mode", b"mode", "name", b"name", "non_finite", b"non_finite", "optimizer", b"optimizer", "ranks", b"ranks", "reduction", b"reduction", "staleness", b"staleness", "tensors", b"tensors"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_internal", b"_internal"]) -> typing.Literal["internal"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_internal", b"_internal", "internal", b"internal", "optimizer", b"optimizer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_internal", b"_internal", "block_bytes", b"block_bytes", "card", b"card", "grace_ms", b"grace_ms", "history", b"history", "internal", b"internal", "log_codec", b"log_codec", "min_workers", b"min_workers", "mode", b"mode", "name", b"name", "non_finite", b"non_finite", "optimizer", b"optimizer", "ranks", b"ranks", "reduction", b"reduction", "staleness", b"staleness", "tensors", b"tensors"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__internal: _TypeAlias = _typing.Literal["internal"]  # noqa: Y015
+    _WhichOneofArgType__internal: _TypeAlias = _typing.Literal["_internal", b"_internal"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__internal) -> _WhichOneofReturnType__internal | None: ...
 
-global___ModelSpec = ModelSpec
+Global___ModelSpec: _TypeAlias = ModelSpec  # noqa: Y015
 
-@typing.final
-class Shard(google.protobuf.message.Message):
+@_typing.final
+class Shard(_message.Message):
     """The blocks of a model that one group stores. If `stride` is 0, the blocks are adjacent. In a striped model they are
     first_block, first_block + stride, and so on.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    FIRST_BLOCK_FIELD_NUMBER: builtins.int
-    BLOCKS_FIELD_NUMBER: builtins.int
-    STRIDE_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    first_block: builtins.int
-    blocks: builtins.int
-    stride: builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    FIRST_BLOCK_FIELD_NUMBER: _builtins.int
+    BLOCKS_FIELD_NUMBER: _builtins.int
+    STRIDE_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    first_block: _builtins.int
+    blocks: _builtins.int
+    stride: _builtins.int
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        first_block: builtins.int = ...,
-        blocks: builtins.int = ...,
-        stride: builtins.int = ...,
+        group: _builtins.int = ...,
+        first_block: _builtins.int = ...,
+        blocks: _builtins.int = ...,
+        stride: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "first_block", b"first_block", "group", b"group", "stride", b"stride"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "first_block", b"first_block", "group", b"group", "stride", b"stride"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Shard = Shard
+Global___Shard: _TypeAlias = Shard  # noqa: Y015
 
-@typing.final
-class RankState(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RankState(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RANK_FIELD_NUMBER: builtins.int
-    LEASE_EPOCH_FIELD_NUMBER: builtins.int
-    HELD_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    CLIENT_FIELD_NUMBER: builtins.int
-    rank: builtins.int
-    lease_epoch: builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
+    LEASE_EPOCH_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    rank: _builtins.int
+    lease_epoch: _builtins.int
     """0 if the rank has never been claimed."""
-    held: builtins.bool
-    session: builtins.int
-    client: builtins.str
+    held: _builtins.bool
+    session: _builtins.int
+    client: _builtins.str
     """The name of the session that holds the rank or held it last. Only Admin/Status sets this."""
     def __init__(
         self,
         *,
-        rank: builtins.int = ...,
-        lease_epoch: builtins.int = ...,
-        held: builtins.bool = ...,
-        session: builtins.int = ...,
-        client: builtins.str = ...,
+        rank: _builtins.int = ...,
+        lease_epoch: _builtins.int = ...,
+        held: _builtins.bool = ...,
+        session: _builtins.int = ...,
+        client: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["client", b"client", "held", b"held", "lease_epoch", b"lease_epoch", "rank", b"rank", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "held", b"held", "lease_epoch", b"lease_epoch", "rank", b"rank", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RankState = RankState
+Global___RankState: _TypeAlias = RankState  # noqa: Y015
 
-@typing.final
-class View(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class View(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NUMBER_FIELD_NUMBER: builtins.int
-    FIRST_STEP_FIELD_NUMBER: builtins.int
-    LEASE_EPOCHS_FIELD_NUMBER: builtins.int
-    WEIGHTS_FIELD_NUMBER: builtins.int
-    number: builtins.int
-    first_step: builtins.int
-    @property
-    def lease_epochs(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    NUMBER_FIELD_NUMBER: _builtins.int
+    FIRST_STEP_FIELD_NUMBER: _builtins.int
+    LEASE_EPOCHS_FIELD_NUMBER: _builtins.int
+    WEIGHTS_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    first_step: _builtins.int
+    @_builtins.property
+    def lease_epochs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The lease epoch of each rank. 0 means that the rank is unclaimed. Outside FIXED mode, 0 can also mean that the rank
         is not in the view.
         """
 
-    @property
-    def weights(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def weights(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """In ROUNDS mode, the weight of each rank. The view then lists the workers of round `first_step`."""
 
     def __init__(
         self,
         *,
-        number: builtins.int = ...,
-        first_step: builtins.int = ...,
-        lease_epochs: collections.abc.Iterable[builtins.int] | None = ...,
-        weights: collections.abc.Iterable[builtins.int] | None = ...,
+        number: _builtins.int = ...,
+        first_step: _builtins.int = ...,
+        lease_epochs: _abc.Iterable[_builtins.int] | None = ...,
+        weights: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["first_step", b"first_step", "lease_epochs", b"lease_epochs", "number", b"number", "weights", b"weights"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first_step", b"first_step", "lease_epochs", b"lease_epochs", "number", b"number", "weights", b"weights"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___View = View
+Global___View: _TypeAlias = View  # noqa: Y015
 
-@typing.final
-class ModelDescription(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ModelDescription(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    SPEC_FIELD_NUMBER: builtins.int
-    SHARDS_FIELD_NUMBER: builtins.int
-    PLACEMENT_EPOCH_FIELD_NUMBER: builtins.int
-    VIEW_FIELD_NUMBER: builtins.int
-    OPEN_FIELD_NUMBER: builtins.int
-    INITIALIZATION_EPOCH_FIELD_NUMBER: builtins.int
-    RANKS_FIELD_NUMBER: builtins.int
-    RATES_FIELD_NUMBER: builtins.int
-    PUBLISHED_FIELD_NUMBER: builtins.int
-    NEWEST_FIELD_NUMBER: builtins.int
-    ROLLBACKS_FIELD_NUMBER: builtins.int
-    REPLACING_FIELD_NUMBER: builtins.int
-    ORIGIN_FIELD_NUMBER: builtins.int
-    model: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
+    PLACEMENT_EPOCH_FIELD_NUMBER: _builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    OPEN_FIELD_NUMBER: _builtins.int
+    INITIALIZATION_EPOCH_FIELD_NUMBER: _builtins.int
+    RANKS_FIELD_NUMBER: _builtins.int
+    RATES_FIELD_NUMBER: _builtins.int
+    PUBLISHED_FIELD_NUMBER: _builtins.int
+    NEWEST_FIELD_NUMBER: _builtins.int
+    ROLLBACKS_FIELD_NUMBER: _builtins.int
+    REPLACING_FIELD_NUMBER: _builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
     """The model's ID, which is never reused."""
-    generation: builtins.int
-    placement_epoch: builtins.int
-    open: builtins.bool
-    initialization_epoch: builtins.int
-    rollbacks: builtins.int
+    generation: _builtins.int
+    placement_epoch: _builtins.int
+    open: _builtins.bool
+    initialization_epoch: _builtins.int
+    rollbacks: _builtins.int
     """In PUBLISHED mode, how often this model or another part of the same publication was rolled back."""
-    replacing: builtins.bool
+    replacing: _builtins.bool
     """In a response to DescribeModel, whether the next generation is being loaded."""
-    origin: builtins.int
+    origin: _builtins.int
     """If a change or a division created this model, the ID of the oldest model from which it descends by such steps alone.
     It is 0 after a load of a checkpoint.
     """
-    @property
-    def spec(self) -> global___ModelSpec: ...
-    @property
-    def shards(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Shard]: ...
-    @property
-    def view(self) -> global___View: ...
-    @property
-    def ranks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RankState]: ...
-    @property
-    def rates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RateRecord]:
+    @_builtins.property
+    def spec(self) -> Global___ModelSpec: ...
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___Shard]: ...
+    @_builtins.property
+    def view(self) -> Global___View: ...
+    @_builtins.property
+    def ranks(self) -> _containers.RepeatedCompositeFieldContainer[Global___RankState]: ...
+    @_builtins.property
+    def rates(self) -> _containers.RepeatedCompositeFieldContainer[Global___RateRecord]:
         """The changes of the learning rate. The last one may be in progress."""
 
-    @property
-    def published(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PublishedVersion]:
+    @_builtins.property
+    def published(self) -> _containers.RepeatedCompositeFieldContainer[Global___PublishedVersion]:
         """In PUBLISHED mode, the retained versions in ascending order."""
 
-    @property
-    def newest(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ModelDescription]:
+    @_builtins.property
+    def newest(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelDescription]:
         """The models that store the newest version. This is set if the request had a name and `hold`, and the server then
         also retains these models.
         """
@@ -791,1404 +845,1588 @@ class ModelDescription(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        spec: global___ModelSpec | None = ...,
-        shards: collections.abc.Iterable[global___Shard] | None = ...,
-        placement_epoch: builtins.int = ...,
-        view: global___View | None = ...,
-        open: builtins.bool = ...,
-        initialization_epoch: builtins.int = ...,
-        ranks: collections.abc.Iterable[global___RankState] | None = ...,
-        rates: collections.abc.Iterable[global___RateRecord] | None = ...,
-        published: collections.abc.Iterable[global___PublishedVersion] | None = ...,
-        newest: collections.abc.Iterable[global___ModelDescription] | None = ...,
-        rollbacks: builtins.int = ...,
-        replacing: builtins.bool = ...,
-        origin: builtins.int = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        spec: Global___ModelSpec | None = ...,
+        shards: _abc.Iterable[Global___Shard] | None = ...,
+        placement_epoch: _builtins.int = ...,
+        view: Global___View | None = ...,
+        open: _builtins.bool = ...,
+        initialization_epoch: _builtins.int = ...,
+        ranks: _abc.Iterable[Global___RankState] | None = ...,
+        rates: _abc.Iterable[Global___RateRecord] | None = ...,
+        published: _abc.Iterable[Global___PublishedVersion] | None = ...,
+        newest: _abc.Iterable[Global___ModelDescription] | None = ...,
+        rollbacks: _builtins.int = ...,
+        replacing: _builtins.bool = ...,
+        origin: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["spec", b"spec", "view", b"view"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "initialization_epoch", b"initialization_epoch", "model", b"model", "newest", b"newest", "open", b"open", "origin", b"origin", "placement_epoch", b"placement_epoch", "published", b"published", "ranks", b"ranks", "rates", b"rates", "replacing", b"replacing", "rollbacks", b"rollbacks", "shards", b"shards", "spec", b"spec", "view", b"view"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec", "view", b"view"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "initialization_epoch", b"initialization_epoch", "model", b"model", "newest", b"newest", "open", b"open", "origin", b"origin", "placement_epoch", b"placement_epoch", "published", b"published", "ranks", b"ranks", "rates", b"rates", "replacing", b"replacing", "rollbacks", b"rollbacks", "shards", b"shards", "spec", b"spec", "view", b"view"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ModelDescription = ModelDescription
+Global___ModelDescription: _TypeAlias = ModelDescription  # noqa: Y015
 
-@typing.final
-class PublishedVersion(google.protobuf.message.Message):
+@_typing.final
+class PublishedVersion(_message.Message):
     """One published version. Its weights are the first `size` bytes of the model with ID `weights`, and `digest` is their
     xxh3-128 hash. `weights` is 0 if no full copy is retained. The model with ID `delta` holds the difference from the
     previous version in the list, and `delta` is 0 if there is none.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    EPOCH_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    DIGEST_FIELD_NUMBER: builtins.int
-    LAYOUT_FIELD_NUMBER: builtins.int
-    WEIGHTS_FIELD_NUMBER: builtins.int
-    SIZE_FIELD_NUMBER: builtins.int
-    DELTA_FIELD_NUMBER: builtins.int
-    DELTA_SIZE_FIELD_NUMBER: builtins.int
-    epoch: builtins.int
-    version: builtins.int
-    digest: builtins.bytes
-    layout: builtins.bytes
-    weights: builtins.int
-    size: builtins.int
-    delta: builtins.int
-    delta_size: builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    LAYOUT_FIELD_NUMBER: _builtins.int
+    WEIGHTS_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    DELTA_FIELD_NUMBER: _builtins.int
+    DELTA_SIZE_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
+    version: _builtins.int
+    digest: _builtins.bytes
+    layout: _builtins.bytes
+    weights: _builtins.int
+    size: _builtins.int
+    delta: _builtins.int
+    delta_size: _builtins.int
     def __init__(
         self,
         *,
-        epoch: builtins.int = ...,
-        version: builtins.int = ...,
-        digest: builtins.bytes = ...,
-        layout: builtins.bytes = ...,
-        weights: builtins.int = ...,
-        size: builtins.int = ...,
-        delta: builtins.int = ...,
-        delta_size: builtins.int = ...,
+        epoch: _builtins.int = ...,
+        version: _builtins.int = ...,
+        digest: _builtins.bytes = ...,
+        layout: _builtins.bytes = ...,
+        weights: _builtins.int = ...,
+        size: _builtins.int = ...,
+        delta: _builtins.int = ...,
+        delta_size: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["delta", b"delta", "delta_size", b"delta_size", "digest", b"digest", "epoch", b"epoch", "layout", b"layout", "size", b"size", "version", b"version", "weights", b"weights"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delta", b"delta", "delta_size", b"delta_size", "digest", b"digest", "epoch", b"epoch", "layout", b"layout", "size", b"size", "version", b"version", "weights", b"weights"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PublishedVersion = PublishedVersion
+Global___PublishedVersion: _TypeAlias = PublishedVersion  # noqa: Y015
 
-@typing.final
-class DescribeClusterRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DescribeClusterRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DescribeClusterRequest = DescribeClusterRequest
+Global___DescribeClusterRequest: _TypeAlias = DescribeClusterRequest  # noqa: Y015
 
-@typing.final
-class NodeDescription(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class NodeDescription(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    NODE_UUID_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    THEN_REMOVE_FIELD_NUMBER: builtins.int
-    EXPIRES_FIELD_NUMBER: builtins.int
-    node: builtins.int
-    address: builtins.str
-    node_uuid: builtins.bytes
-    state: global___NodeState.ValueType
+    NODE_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    NODE_UUID_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    THEN_REMOVE_FIELD_NUMBER: _builtins.int
+    EXPIRES_FIELD_NUMBER: _builtins.int
+    node: _builtins.int
+    address: _builtins.str
+    node_uuid: _builtins.bytes
+    state: Global___NodeState.ValueType
     """An unspecified state means NODE_ACTIVE."""
-    then_remove: builtins.bool
+    then_remove: _builtins.bool
     """Remove this draining node once it has no replicas."""
-    expires: builtins.bool
+    expires: _builtins.bool
     """The node joined automatically, and is removed once it is empty and silent for long."""
     def __init__(
         self,
         *,
-        node: builtins.int = ...,
-        address: builtins.str = ...,
-        node_uuid: builtins.bytes = ...,
-        state: global___NodeState.ValueType = ...,
-        then_remove: builtins.bool = ...,
-        expires: builtins.bool = ...,
+        node: _builtins.int = ...,
+        address: _builtins.str = ...,
+        node_uuid: _builtins.bytes = ...,
+        state: Global___NodeState.ValueType = ...,
+        then_remove: _builtins.bool = ...,
+        expires: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "expires", b"expires", "node", b"node", "node_uuid", b"node_uuid", "state", b"state", "then_remove", b"then_remove"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "expires", b"expires", "node", b"node", "node_uuid", b"node_uuid", "state", b"state", "then_remove", b"then_remove"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___NodeDescription = NodeDescription
+Global___NodeDescription: _TypeAlias = NodeDescription  # noqa: Y015
 
-@typing.final
-class Founding(google.protobuf.message.Message):
+@_typing.final
+class Founding(_message.Message):
     """The random id of a cluster, and the Unix time at which the leader of group 0 drew it."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    TIME_MS_FIELD_NUMBER: builtins.int
-    id: builtins.bytes
-    time_ms: builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    TIME_MS_FIELD_NUMBER: _builtins.int
+    id: _builtins.bytes
+    time_ms: _builtins.int
     def __init__(
         self,
         *,
-        id: builtins.bytes = ...,
-        time_ms: builtins.int = ...,
+        id: _builtins.bytes = ...,
+        time_ms: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["id", b"id", "time_ms", b"time_ms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "time_ms", b"time_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Founding = Founding
+Global___Founding: _TypeAlias = Founding  # noqa: Y015
 
-@typing.final
-class NodeFacts(google.protobuf.message.Message):
+@_typing.final
+class NodeFacts(_message.Message):
     """What the leader of group 0 has observed of one data directory."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_FIELD_NUMBER: builtins.int
-    NODE_UUID_FIELD_NUMBER: builtins.int
-    FEATURES_FIELD_NUMBER: builtins.int
-    MAINTENANCE_SINCE_S_FIELD_NUMBER: builtins.int
-    node: builtins.int
-    node_uuid: builtins.bytes
-    maintenance_since_s: builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    NODE_UUID_FIELD_NUMBER: _builtins.int
+    FEATURES_FIELD_NUMBER: _builtins.int
+    MAINTENANCE_SINCE_S_FIELD_NUMBER: _builtins.int
+    node: _builtins.int
+    node_uuid: _builtins.bytes
+    maintenance_since_s: _builtins.int
     """The Unix time at which the node's maintenance began, or 0."""
-    @property
-    def features(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    @_builtins.property
+    def features(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        node: builtins.int = ...,
-        node_uuid: builtins.bytes = ...,
-        features: collections.abc.Iterable[builtins.str] | None = ...,
-        maintenance_since_s: builtins.int = ...,
+        node: _builtins.int = ...,
+        node_uuid: _builtins.bytes = ...,
+        features: _abc.Iterable[_builtins.str] | None = ...,
+        maintenance_since_s: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["features", b"features", "maintenance_since_s", b"maintenance_since_s", "node", b"node", "node_uuid", b"node_uuid"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["features", b"features", "maintenance_since_s", b"maintenance_since_s", "node", b"node", "node_uuid", b"node_uuid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___NodeFacts = NodeFacts
+Global___NodeFacts: _TypeAlias = NodeFacts  # noqa: Y015
 
-@typing.final
-class ClusterFacts(google.protobuf.message.Message):
+@_typing.final
+class ClusterFacts(_message.Message):
     """The facts that the leader of group 0 records and sends to every node."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FOUNDING_FIELD_NUMBER: builtins.int
-    NODES_FIELD_NUMBER: builtins.int
-    @property
-    def founding(self) -> global___Founding: ...
-    @property
-    def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeFacts]: ...
+    FOUNDING_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def founding(self) -> Global___Founding: ...
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeFacts]: ...
     def __init__(
         self,
         *,
-        founding: global___Founding | None = ...,
-        nodes: collections.abc.Iterable[global___NodeFacts] | None = ...,
+        founding: Global___Founding | None = ...,
+        nodes: _abc.Iterable[Global___NodeFacts] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["founding", b"founding"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["founding", b"founding", "nodes", b"nodes"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["founding", b"founding"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["founding", b"founding", "nodes", b"nodes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterFacts = ClusterFacts
+Global___ClusterFacts: _TypeAlias = ClusterFacts  # noqa: Y015
 
-@typing.final
-class Absence(google.protobuf.message.Message):
+@_typing.final
+class Absence(_message.Message):
     """How long a node has not kept up, and how long a server with a new data directory has waited at its address."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_FIELD_NUMBER: builtins.int
-    LAGGING_MS_FIELD_NUMBER: builtins.int
-    WIPED_MS_FIELD_NUMBER: builtins.int
-    node: builtins.int
-    lagging_ms: builtins.int
-    wiped_ms: builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    LAGGING_MS_FIELD_NUMBER: _builtins.int
+    WIPED_MS_FIELD_NUMBER: _builtins.int
+    node: _builtins.int
+    lagging_ms: _builtins.int
+    wiped_ms: _builtins.int
     def __init__(
         self,
         *,
-        node: builtins.int = ...,
-        lagging_ms: builtins.int = ...,
-        wiped_ms: builtins.int = ...,
+        node: _builtins.int = ...,
+        lagging_ms: _builtins.int = ...,
+        wiped_ms: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["lagging_ms", b"lagging_ms", "node", b"node", "wiped_ms", b"wiped_ms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lagging_ms", b"lagging_ms", "node", b"node", "wiped_ms", b"wiped_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Absence = Absence
+Global___Absence: _TypeAlias = Absence  # noqa: Y015
 
-@typing.final
-class Absences(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Absences(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODES_FIELD_NUMBER: builtins.int
-    @property
-    def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Absence]: ...
+    NODES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Absence]: ...
     def __init__(
         self,
         *,
-        nodes: collections.abc.Iterable[global___Absence] | None = ...,
+        nodes: _abc.Iterable[Global___Absence] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["nodes", b"nodes"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes", b"nodes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Absences = Absences
+Global___Absences: _TypeAlias = Absences  # noqa: Y015
 
-@typing.final
-class GroupMember(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GroupMember(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REPLICA_FIELD_NUMBER: builtins.int
-    NODE_FIELD_NUMBER: builtins.int
-    ROLE_FIELD_NUMBER: builtins.int
-    MATCH_INDEX_FIELD_NUMBER: builtins.int
-    NODE_UUID_FIELD_NUMBER: builtins.int
-    ZONE_FIELD_NUMBER: builtins.int
-    replica: builtins.int
-    node: builtins.int
-    role: global___MemberRole.ValueType
+    REPLICA_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    MATCH_INDEX_FIELD_NUMBER: _builtins.int
+    NODE_UUID_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    replica: _builtins.int
+    node: _builtins.int
+    role: Global___MemberRole.ValueType
     """An unspecified role means VOTER."""
-    match_index: builtins.int
+    match_index: _builtins.int
     """Reported only by the leader. Other nodes report 0."""
-    node_uuid: builtins.bytes
+    node_uuid: _builtins.bytes
     """Empty for one of the cluster's initial members."""
-    zone: builtins.str
+    zone: _builtins.str
     """Reported only by Members, and only for nodes that respond."""
     def __init__(
         self,
         *,
-        replica: builtins.int = ...,
-        node: builtins.int = ...,
-        role: global___MemberRole.ValueType = ...,
-        match_index: builtins.int = ...,
-        node_uuid: builtins.bytes = ...,
-        zone: builtins.str = ...,
+        replica: _builtins.int = ...,
+        node: _builtins.int = ...,
+        role: Global___MemberRole.ValueType = ...,
+        match_index: _builtins.int = ...,
+        node_uuid: _builtins.bytes = ...,
+        zone: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["match_index", b"match_index", "node", b"node", "node_uuid", b"node_uuid", "replica", b"replica", "role", b"role", "zone", b"zone"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["match_index", b"match_index", "node", b"node", "node_uuid", b"node_uuid", "replica", b"replica", "role", b"role", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GroupMember = GroupMember
+Global___GroupMember: _TypeAlias = GroupMember  # noqa: Y015
 
-@typing.final
-class GroupDescription(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GroupDescription(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    MEMBERS_FIELD_NUMBER: builtins.int
-    LEADER_NODE_FIELD_NUMBER: builtins.int
-    TERM_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    leader_node: builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    LEADER_NODE_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    leader_node: _builtins.int
     """The leader according to this node, or 0 if unknown."""
-    term: builtins.int
-    @property
-    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___GroupMember]: ...
+    term: _builtins.int
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupMember]: ...
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        members: collections.abc.Iterable[global___GroupMember] | None = ...,
-        leader_node: builtins.int = ...,
-        term: builtins.int = ...,
+        group: _builtins.int = ...,
+        members: _abc.Iterable[Global___GroupMember] | None = ...,
+        leader_node: _builtins.int = ...,
+        term: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["group", b"group", "leader_node", b"leader_node", "members", b"members", "term", b"term"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "leader_node", b"leader_node", "members", b"members", "term", b"term"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GroupDescription = GroupDescription
+Global___GroupDescription: _TypeAlias = GroupDescription  # noqa: Y015
 
-@typing.final
-class ClusterDescription(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ClusterDescription(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    NODE_FIELD_NUMBER: builtins.int
-    NODES_FIELD_NUMBER: builtins.int
-    GROUPS_FIELD_NUMBER: builtins.int
-    DIRECTORY_FIELD_NUMBER: builtins.int
-    ZONE_FIELD_NUMBER: builtins.int
-    FOUNDING_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    TOKEN_DIGEST_FIELD_NUMBER: builtins.int
-    cluster: builtins.bytes
-    node: builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    FOUNDING_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    TOKEN_DIGEST_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.bytes
+    node: _builtins.int
     """The responding node."""
-    directory: builtins.int
+    directory: _builtins.int
     """The version of this node's list of nodes and members. A higher version supersedes it."""
-    zone: builtins.str
+    zone: _builtins.str
     """The responding node's zone. Other nodes announce their own zones."""
-    founding: builtins.bytes
+    founding: _builtins.bytes
     """The cluster's random id. Empty if the responding node does not know it."""
-    name: builtins.str
+    name: _builtins.str
     """The responding server's cluster name, if it has one."""
-    token_digest: builtins.str
+    token_digest: _builtins.str
     """A digest of the cluster's --token, which is no secret."""
-    @property
-    def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeDescription]: ...
-    @property
-    def groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___GroupDescription]: ...
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeDescription]: ...
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupDescription]: ...
     def __init__(
         self,
         *,
-        cluster: builtins.bytes = ...,
-        node: builtins.int = ...,
-        nodes: collections.abc.Iterable[global___NodeDescription] | None = ...,
-        groups: collections.abc.Iterable[global___GroupDescription] | None = ...,
-        directory: builtins.int = ...,
-        zone: builtins.str = ...,
-        founding: builtins.bytes = ...,
-        name: builtins.str = ...,
-        token_digest: builtins.str = ...,
+        cluster: _builtins.bytes = ...,
+        node: _builtins.int = ...,
+        nodes: _abc.Iterable[Global___NodeDescription] | None = ...,
+        groups: _abc.Iterable[Global___GroupDescription] | None = ...,
+        directory: _builtins.int = ...,
+        zone: _builtins.str = ...,
+        founding: _builtins.bytes = ...,
+        name: _builtins.str = ...,
+        token_digest: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "directory", b"directory", "founding", b"founding", "groups", b"groups", "name", b"name", "node", b"node", "nodes", b"nodes", "token_digest", b"token_digest", "zone", b"zone"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "directory", b"directory", "founding", b"founding", "groups", b"groups", "name", b"name", "node", b"node", "nodes", b"nodes", "token_digest", b"token_digest", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterDescription = ClusterDescription
+Global___ClusterDescription: _TypeAlias = ClusterDescription  # noqa: Y015
 
-@typing.final
-class OpenSessionRequest(google.protobuf.message.Message):
+@_typing.final
+class OpenSessionRequest(_message.Message):
     """`client` is 16 random bytes, and `secret_digest` is the SHA-256 of the secret."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLIENT_FIELD_NUMBER: builtins.int
-    SECRET_DIGEST_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    client: builtins.bytes
-    secret_digest: builtins.bytes
-    name: builtins.str
+    CLIENT_FIELD_NUMBER: _builtins.int
+    SECRET_DIGEST_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    client: _builtins.bytes
+    secret_digest: _builtins.bytes
+    name: _builtins.str
     def __init__(
         self,
         *,
-        client: builtins.bytes = ...,
-        secret_digest: builtins.bytes = ...,
-        name: builtins.str = ...,
+        client: _builtins.bytes = ...,
+        secret_digest: _builtins.bytes = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["client", b"client", "name", b"name", "secret_digest", b"secret_digest"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "name", b"name", "secret_digest", b"secret_digest"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___OpenSessionRequest = OpenSessionRequest
+Global___OpenSessionRequest: _TypeAlias = OpenSessionRequest  # noqa: Y015
 
-@typing.final
-class OpenSessionResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class OpenSessionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    session: builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
+        session: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___OpenSessionResponse = OpenSessionResponse
+Global___OpenSessionResponse: _TypeAlias = OpenSessionResponse  # noqa: Y015
 
-@typing.final
-class CreateModelRequest(google.protobuf.message.Message):
+@_typing.final
+class CreateModelRequest(_message.Message):
     """Group 0 applies a command exactly once per (session, sequence). `stripes` and `shifts` mean that the client
     understands `Shard.stride` and shifted tables. The server rejects a request without them, and a load without `parts`.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    SPEC_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    STRIPES_FIELD_NUMBER: builtins.int
-    SHIFTS_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    sequence: builtins.int
-    secret: builtins.bytes
-    stripes: builtins.bool
-    shifts: builtins.bool
-    @property
-    def spec(self) -> global___ModelSpec: ...
+    SESSION_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    STRIPES_FIELD_NUMBER: _builtins.int
+    SHIFTS_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    sequence: _builtins.int
+    secret: _builtins.bytes
+    stripes: _builtins.bool
+    shifts: _builtins.bool
+    @_builtins.property
+    def spec(self) -> Global___ModelSpec: ...
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        sequence: builtins.int = ...,
-        spec: global___ModelSpec | None = ...,
-        secret: builtins.bytes = ...,
-        stripes: builtins.bool = ...,
-        shifts: builtins.bool = ...,
+        session: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        spec: Global___ModelSpec | None = ...,
+        secret: _builtins.bytes = ...,
+        stripes: _builtins.bool = ...,
+        shifts: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["secret", b"secret", "sequence", b"sequence", "session", b"session", "shifts", b"shifts", "spec", b"spec", "stripes", b"stripes"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["secret", b"secret", "sequence", b"sequence", "session", b"session", "shifts", b"shifts", "spec", b"spec", "stripes", b"stripes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CreateModelRequest = CreateModelRequest
+Global___CreateModelRequest: _TypeAlias = CreateModelRequest  # noqa: Y015
 
-@typing.final
-class DescribeModelRequest(google.protobuf.message.Message):
+@_typing.final
+class DescribeModelRequest(_message.Message):
     """With `wait_ms`, the server waits up to that long for a published version above (epoch, version). `hold` means that
     the caller is reading these published weights, or the newest version of the named model. The server then retains them
     for two more seconds.
     With `unconfirmed`, any replica of group 0 responds from its own state, which may be old.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    EPOCH_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    WAIT_MS_FIELD_NUMBER: builtins.int
-    HOLD_FIELD_NUMBER: builtins.int
-    UNCONFIRMED_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    model: builtins.int
-    epoch: builtins.int
-    version: builtins.int
-    wait_ms: builtins.int
-    hold: builtins.bool
-    unconfirmed: builtins.bool
+    NAME_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    HOLD_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    model: _builtins.int
+    epoch: _builtins.int
+    version: _builtins.int
+    wait_ms: _builtins.int
+    hold: _builtins.bool
+    unconfirmed: _builtins.bool
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        model: builtins.int = ...,
-        epoch: builtins.int = ...,
-        version: builtins.int = ...,
-        wait_ms: builtins.int = ...,
-        hold: builtins.bool = ...,
-        unconfirmed: builtins.bool = ...,
+        name: _builtins.str = ...,
+        model: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        version: _builtins.int = ...,
+        wait_ms: _builtins.int = ...,
+        hold: _builtins.bool = ...,
+        unconfirmed: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "hold", b"hold", "model", b"model", "name", b"name", "unconfirmed", b"unconfirmed", "version", b"version", "wait_ms", b"wait_ms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "hold", b"hold", "model", b"model", "name", b"name", "unconfirmed", b"unconfirmed", "version", b"version", "wait_ms", b"wait_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DescribeModelRequest = DescribeModelRequest
+Global___DescribeModelRequest: _TypeAlias = DescribeModelRequest  # noqa: Y015
 
-@typing.final
-class ClaimInitializationRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ClaimInitializationRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    sequence: builtins.int
-    secret: builtins.bytes
-    model: builtins.int
-    generation: builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    sequence: _builtins.int
+    secret: _builtins.bytes
+    model: _builtins.int
+    generation: _builtins.int
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        sequence: builtins.int = ...,
-        secret: builtins.bytes = ...,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
+        session: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "model", b"model", "secret", b"secret", "sequence", b"sequence", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "model", b"model", "secret", b"secret", "sequence", b"sequence", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClaimInitializationRequest = ClaimInitializationRequest
+Global___ClaimInitializationRequest: _TypeAlias = ClaimInitializationRequest  # noqa: Y015
 
-@typing.final
-class ClaimInitializationResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ClaimInitializationResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GRANTED_FIELD_NUMBER: builtins.int
-    EPOCH_FIELD_NUMBER: builtins.int
-    OPEN_FIELD_NUMBER: builtins.int
-    HOLDER_FIELD_NUMBER: builtins.int
-    LEASE_ENDS_MS_FIELD_NUMBER: builtins.int
-    granted: builtins.bool
-    epoch: builtins.int
-    open: builtins.bool
-    holder: builtins.str
-    lease_ends_ms: builtins.int
+    GRANTED_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    OPEN_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    LEASE_ENDS_MS_FIELD_NUMBER: _builtins.int
+    granted: _builtins.bool
+    epoch: _builtins.int
+    open: _builtins.bool
+    holder: _builtins.str
+    lease_ends_ms: _builtins.int
     def __init__(
         self,
         *,
-        granted: builtins.bool = ...,
-        epoch: builtins.int = ...,
-        open: builtins.bool = ...,
-        holder: builtins.str = ...,
-        lease_ends_ms: builtins.int = ...,
+        granted: _builtins.bool = ...,
+        epoch: _builtins.int = ...,
+        open: _builtins.bool = ...,
+        holder: _builtins.str = ...,
+        lease_ends_ms: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "granted", b"granted", "holder", b"holder", "lease_ends_ms", b"lease_ends_ms", "open", b"open"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "granted", b"granted", "holder", b"holder", "lease_ends_ms", b"lease_ends_ms", "open", b"open"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClaimInitializationResponse = ClaimInitializationResponse
+Global___ClaimInitializationResponse: _TypeAlias = ClaimInitializationResponse  # noqa: Y015
 
-@typing.final
-class OpenModelRequest(google.protobuf.message.Message):
+@_typing.final
+class OpenModelRequest(_message.Message):
     """With `replaces`, the model opens only if it replaces that model, and that model still has the view `view`.
     Otherwise, a loaded model repeats the `replacement` of its LoadModelRequest.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    EPOCH_FIELD_NUMBER: builtins.int
-    REPLACES_FIELD_NUMBER: builtins.int
-    VIEW_FIELD_NUMBER: builtins.int
-    REPLACEMENT_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    sequence: builtins.int
-    secret: builtins.bytes
-    model: builtins.int
-    generation: builtins.int
-    epoch: builtins.int
-    replaces: builtins.int
-    view: builtins.int
-    replacement: builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    REPLACES_FIELD_NUMBER: _builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    REPLACEMENT_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    sequence: _builtins.int
+    secret: _builtins.bytes
+    model: _builtins.int
+    generation: _builtins.int
+    epoch: _builtins.int
+    replaces: _builtins.int
+    view: _builtins.int
+    replacement: _builtins.int
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        sequence: builtins.int = ...,
-        secret: builtins.bytes = ...,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        epoch: builtins.int = ...,
-        replaces: builtins.int = ...,
-        view: builtins.int = ...,
-        replacement: builtins.int = ...,
+        session: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        replaces: _builtins.int = ...,
+        view: _builtins.int = ...,
+        replacement: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "generation", b"generation", "model", b"model", "replacement", b"replacement", "replaces", b"replaces", "secret", b"secret", "sequence", b"sequence", "session", b"session", "view", b"view"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "generation", b"generation", "model", b"model", "replacement", b"replacement", "replaces", b"replaces", "secret", b"secret", "sequence", b"sequence", "session", b"session", "view", b"view"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___OpenModelRequest = OpenModelRequest
+Global___OpenModelRequest: _TypeAlias = OpenModelRequest  # noqa: Y015
 
-@typing.final
-class PublishRequest(google.protobuf.message.Message):
+@_typing.final
+class PublishRequest(_message.Message):
     """Opens the model `weights` and publishes it as version `version` of `model`. All blocks of `weights` must hold values
     of `weights_epoch`. The caller must hold rank 0 of `model` under `lease_epoch`.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    PUBLISH_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    sequence: builtins.int
-    secret: builtins.bytes
-    @property
-    def publish(self) -> global___PublishVersion: ...
+    SESSION_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    PUBLISH_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    sequence: _builtins.int
+    secret: _builtins.bytes
+    @_builtins.property
+    def publish(self) -> Global___PublishVersion: ...
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        sequence: builtins.int = ...,
-        secret: builtins.bytes = ...,
-        publish: global___PublishVersion | None = ...,
+        session: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
+        publish: Global___PublishVersion | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["publish", b"publish"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["publish", b"publish", "secret", b"secret", "sequence", b"sequence", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["publish", b"publish"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["publish", b"publish", "secret", b"secret", "sequence", b"sequence", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PublishRequest = PublishRequest
+Global___PublishRequest: _TypeAlias = PublishRequest  # noqa: Y015
 
-@typing.final
-class PublishVersion(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PublishVersion(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    LEASE_EPOCH_FIELD_NUMBER: builtins.int
-    WEIGHTS_FIELD_NUMBER: builtins.int
-    WEIGHTS_EPOCH_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    DIGEST_FIELD_NUMBER: builtins.int
-    LAYOUT_FIELD_NUMBER: builtins.int
-    SIZE_FIELD_NUMBER: builtins.int
-    KEEP_FIELD_NUMBER: builtins.int
-    DELTA_FIELD_NUMBER: builtins.int
-    DELTA_EPOCH_FIELD_NUMBER: builtins.int
-    DELTA_SIZE_FIELD_NUMBER: builtins.int
-    KEEP_DELTAS_FIELD_NUMBER: builtins.int
-    HELD_FIELD_NUMBER: builtins.int
-    KEEP_BYTES_FIELD_NUMBER: builtins.int
-    LATER_WHOLE_FIELD_NUMBER: builtins.int
-    LATER_EPOCH_FIELD_NUMBER: builtins.int
-    LATER_VERSION_FIELD_NUMBER: builtins.int
-    PARTS_FIELD_NUMBER: builtins.int
-    OF_WHOLE_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    lease_epoch: builtins.int
-    weights: builtins.int
-    weights_epoch: builtins.int
-    version: builtins.int
-    digest: builtins.bytes
-    layout: builtins.bytes
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    LEASE_EPOCH_FIELD_NUMBER: _builtins.int
+    WEIGHTS_FIELD_NUMBER: _builtins.int
+    WEIGHTS_EPOCH_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    LAYOUT_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    KEEP_FIELD_NUMBER: _builtins.int
+    DELTA_FIELD_NUMBER: _builtins.int
+    DELTA_EPOCH_FIELD_NUMBER: _builtins.int
+    DELTA_SIZE_FIELD_NUMBER: _builtins.int
+    KEEP_DELTAS_FIELD_NUMBER: _builtins.int
+    HELD_FIELD_NUMBER: _builtins.int
+    KEEP_BYTES_FIELD_NUMBER: _builtins.int
+    LATER_WHOLE_FIELD_NUMBER: _builtins.int
+    LATER_EPOCH_FIELD_NUMBER: _builtins.int
+    LATER_VERSION_FIELD_NUMBER: _builtins.int
+    PARTS_FIELD_NUMBER: _builtins.int
+    OF_WHOLE_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    lease_epoch: _builtins.int
+    weights: _builtins.int
+    weights_epoch: _builtins.int
+    version: _builtins.int
+    digest: _builtins.bytes
+    layout: _builtins.bytes
     """A digest of the tensors' names, shapes and types."""
-    size: builtins.int
-    keep: builtins.int
+    size: _builtins.int
+    keep: _builtins.int
     """The number of full versions to retain, including this one."""
-    delta: builtins.int
+    delta: _builtins.int
     """The model that holds the difference from the newest version, or 0."""
-    delta_epoch: builtins.int
-    delta_size: builtins.int
-    keep_deltas: builtins.int
-    held: builtins.bytes
+    delta_epoch: _builtins.int
+    delta_size: _builtins.int
+    keep_deltas: _builtins.int
+    held: _builtins.bytes
     """The IDs of the weights that clients are reading, as 8 little-endian bytes each. The leader sets this."""
-    keep_bytes: builtins.int
+    keep_bytes: _builtins.int
     """The size limit of all full versions and deltas, or 0 for none. The newest version is always retained."""
-    later_whole: builtins.int
+    later_whole: _builtins.int
     """The model with a full copy of `later_version`, which was first published as a delta. 0 if there is none."""
-    later_epoch: builtins.int
-    later_version: builtins.int
-    parts: builtins.int
+    later_epoch: _builtins.int
+    later_version: _builtins.int
+    parts: _builtins.int
     """The number of parts that hold this version, or 0 if it is not split into parts."""
-    of_whole: builtins.bool
+    of_whole: _builtins.bool
     """The leader sets this if `model` is one part of a combined model. The part then retains the versions of the combined
     model that readers can see.
     """
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        lease_epoch: builtins.int = ...,
-        weights: builtins.int = ...,
-        weights_epoch: builtins.int = ...,
-        version: builtins.int = ...,
-        digest: builtins.bytes = ...,
-        layout: builtins.bytes = ...,
-        size: builtins.int = ...,
-        keep: builtins.int = ...,
-        delta: builtins.int = ...,
-        delta_epoch: builtins.int = ...,
-        delta_size: builtins.int = ...,
-        keep_deltas: builtins.int = ...,
-        held: builtins.bytes = ...,
-        keep_bytes: builtins.int = ...,
-        later_whole: builtins.int = ...,
-        later_epoch: builtins.int = ...,
-        later_version: builtins.int = ...,
-        parts: builtins.int = ...,
-        of_whole: builtins.bool = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        lease_epoch: _builtins.int = ...,
+        weights: _builtins.int = ...,
+        weights_epoch: _builtins.int = ...,
+        version: _builtins.int = ...,
+        digest: _builtins.bytes = ...,
+        layout: _builtins.bytes = ...,
+        size: _builtins.int = ...,
+        keep: _builtins.int = ...,
+        delta: _builtins.int = ...,
+        delta_epoch: _builtins.int = ...,
+        delta_size: _builtins.int = ...,
+        keep_deltas: _builtins.int = ...,
+        held: _builtins.bytes = ...,
+        keep_bytes: _builtins.int = ...,
+        later_whole: _builtins.int = ...,
+        later_epoch: _builtins.int = ...,
+        later_version: _builtins.int = ...,
+        parts: _builtins.int = ...,
+        of_whole: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["delta", b"delta", "delta_epoch", b"delta_epoch", "delta_size", b"delta_size", "digest", b"digest", "generation", b"generation", "held", b"held", "keep", b"keep", "keep_bytes", b"keep_bytes", "keep_deltas", b"keep_deltas", "later_epoch", b"later_epoch", "later_version", b"later_version", "later_whole", b"later_whole", "layout", b"layout", "lease_epoch", b"lease_epoch", "model", b"model", "of_whole", b"of_whole", "parts", b"parts", "size", b"size", "version", b"version", "weights", b"weights", "weights_epoch", b"weights_epoch"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delta", b"delta", "delta_epoch", b"delta_epoch", "delta_size", b"delta_size", "digest", b"digest", "generation", b"generation", "held", b"held", "keep", b"keep", "keep_bytes", b"keep_bytes", "keep_deltas", b"keep_deltas", "later_epoch", b"later_epoch", "later_version", b"later_version", "later_whole", b"later_whole", "layout", b"layout", "lease_epoch", b"lease_epoch", "model", b"model", "of_whole", b"of_whole", "parts", b"parts", "size", b"size", "version", b"version", "weights", b"weights", "weights_epoch", b"weights_epoch"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PublishVersion = PublishVersion
+Global___PublishVersion: _TypeAlias = PublishVersion  # noqa: Y015
 
-@typing.final
-class RollBackRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RollBackRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    ROLL_BACK_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    sequence: builtins.int
-    secret: builtins.bytes
-    @property
-    def roll_back(self) -> global___RollBack: ...
+    SESSION_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    ROLL_BACK_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    sequence: _builtins.int
+    secret: _builtins.bytes
+    @_builtins.property
+    def roll_back(self) -> Global___RollBack: ...
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        sequence: builtins.int = ...,
-        secret: builtins.bytes = ...,
-        roll_back: global___RollBack | None = ...,
+        session: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
+        roll_back: Global___RollBack | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["roll_back", b"roll_back"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["roll_back", b"roll_back", "secret", b"secret", "sequence", b"sequence", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["roll_back", b"roll_back"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["roll_back", b"roll_back", "secret", b"secret", "sequence", b"sequence", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RollBackRequest = RollBackRequest
+Global___RollBackRequest: _TypeAlias = RollBackRequest  # noqa: Y015
 
-@typing.final
-class RollBack(google.protobuf.message.Message):
+@_typing.final
+class RollBack(_message.Message):
     """`rollbacks` is the number of rollbacks that the caller knows of. The leader sets `together` to roll back a model and
     all of its parts. `discard` does not roll back, but drops the versions of parts that are newer than the combined
     model. Clients send an impossible version with it, so that a server that ignores the field rejects the request.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    LEASE_EPOCH_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    ROLLBACKS_FIELD_NUMBER: builtins.int
-    TOGETHER_FIELD_NUMBER: builtins.int
-    DISCARD_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    lease_epoch: builtins.int
-    version: builtins.int
-    rollbacks: builtins.int
-    together: builtins.bool
-    discard: builtins.bool
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    LEASE_EPOCH_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    ROLLBACKS_FIELD_NUMBER: _builtins.int
+    TOGETHER_FIELD_NUMBER: _builtins.int
+    DISCARD_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    lease_epoch: _builtins.int
+    version: _builtins.int
+    rollbacks: _builtins.int
+    together: _builtins.bool
+    discard: _builtins.bool
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        lease_epoch: builtins.int = ...,
-        version: builtins.int = ...,
-        rollbacks: builtins.int = ...,
-        together: builtins.bool = ...,
-        discard: builtins.bool = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        lease_epoch: _builtins.int = ...,
+        version: _builtins.int = ...,
+        rollbacks: _builtins.int = ...,
+        together: _builtins.bool = ...,
+        discard: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["discard", b"discard", "generation", b"generation", "lease_epoch", b"lease_epoch", "model", b"model", "rollbacks", b"rollbacks", "together", b"together", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["discard", b"discard", "generation", b"generation", "lease_epoch", b"lease_epoch", "model", b"model", "rollbacks", b"rollbacks", "together", b"together", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RollBack = RollBack
+Global___RollBack: _TypeAlias = RollBack  # noqa: Y015
 
-@typing.final
-class ClaimRankRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ClaimRankRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    RANK_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    sequence: builtins.int
-    secret: builtins.bytes
-    model: builtins.int
-    generation: builtins.int
-    rank: builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    sequence: _builtins.int
+    secret: _builtins.bytes
+    model: _builtins.int
+    generation: _builtins.int
+    rank: _builtins.int
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        sequence: builtins.int = ...,
-        secret: builtins.bytes = ...,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        rank: builtins.int = ...,
+        session: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        rank: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "model", b"model", "rank", b"rank", "secret", b"secret", "sequence", b"sequence", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "model", b"model", "rank", b"rank", "secret", b"secret", "sequence", b"sequence", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClaimRankRequest = ClaimRankRequest
+Global___ClaimRankRequest: _TypeAlias = ClaimRankRequest  # noqa: Y015
 
-@typing.final
-class ClaimRankResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ClaimRankResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LEASE_EPOCH_FIELD_NUMBER: builtins.int
-    VIEW_FIELD_NUMBER: builtins.int
-    LOWEST_VERSION_FIELD_NUMBER: builtins.int
-    LEASE_MS_FIELD_NUMBER: builtins.int
-    HIGHEST_VERSION_FIELD_NUMBER: builtins.int
-    lease_epoch: builtins.int
-    lowest_version: builtins.int
+    LEASE_EPOCH_FIELD_NUMBER: _builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    LOWEST_VERSION_FIELD_NUMBER: _builtins.int
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    HIGHEST_VERSION_FIELD_NUMBER: _builtins.int
+    lease_epoch: _builtins.int
+    lowest_version: _builtins.int
     """The lowest version of any block (m in S7 restarted-rank)."""
-    lease_ms: builtins.int
-    highest_version: builtins.int
+    lease_ms: _builtins.int
+    highest_version: _builtins.int
     """The highest version of any block."""
-    @property
-    def view(self) -> global___View: ...
+    @_builtins.property
+    def view(self) -> Global___View: ...
     def __init__(
         self,
         *,
-        lease_epoch: builtins.int = ...,
-        view: global___View | None = ...,
-        lowest_version: builtins.int = ...,
-        lease_ms: builtins.int = ...,
-        highest_version: builtins.int = ...,
+        lease_epoch: _builtins.int = ...,
+        view: Global___View | None = ...,
+        lowest_version: _builtins.int = ...,
+        lease_ms: _builtins.int = ...,
+        highest_version: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["view", b"view"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["highest_version", b"highest_version", "lease_epoch", b"lease_epoch", "lease_ms", b"lease_ms", "lowest_version", b"lowest_version", "view", b"view"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["view", b"view"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["highest_version", b"highest_version", "lease_epoch", b"lease_epoch", "lease_ms", b"lease_ms", "lowest_version", b"lowest_version", "view", b"view"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClaimRankResponse = ClaimRankResponse
+Global___ClaimRankResponse: _TypeAlias = ClaimRankResponse  # noqa: Y015
 
-@typing.final
-class RenewLeaseRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RenewLeaseRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    RANK_FIELD_NUMBER: builtins.int
-    LEASE_EPOCH_FIELD_NUMBER: builtins.int
-    INITIALIZATION_EPOCH_FIELD_NUMBER: builtins.int
-    PIN_FIELD_NUMBER: builtins.int
-    REPORT_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    secret: builtins.bytes
-    model: builtins.int
-    rank: builtins.int
-    lease_epoch: builtins.int
-    initialization_epoch: builtins.int
-    pin: builtins.int
-    @property
-    def report(self) -> global___WorkerReport: ...
+    SESSION_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
+    LEASE_EPOCH_FIELD_NUMBER: _builtins.int
+    INITIALIZATION_EPOCH_FIELD_NUMBER: _builtins.int
+    PIN_FIELD_NUMBER: _builtins.int
+    REPORT_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    secret: _builtins.bytes
+    model: _builtins.int
+    rank: _builtins.int
+    lease_epoch: _builtins.int
+    initialization_epoch: _builtins.int
+    pin: _builtins.int
+    @_builtins.property
+    def report(self) -> Global___WorkerReport: ...
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        secret: builtins.bytes = ...,
-        model: builtins.int = ...,
-        rank: builtins.int = ...,
-        lease_epoch: builtins.int = ...,
-        initialization_epoch: builtins.int = ...,
-        pin: builtins.int = ...,
-        report: global___WorkerReport | None = ...,
+        session: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
+        model: _builtins.int = ...,
+        rank: _builtins.int = ...,
+        lease_epoch: _builtins.int = ...,
+        initialization_epoch: _builtins.int = ...,
+        pin: _builtins.int = ...,
+        report: Global___WorkerReport | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["report", b"report"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["initialization_epoch", b"initialization_epoch", "lease_epoch", b"lease_epoch", "model", b"model", "pin", b"pin", "rank", b"rank", "report", b"report", "secret", b"secret", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["report", b"report"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["initialization_epoch", b"initialization_epoch", "lease_epoch", b"lease_epoch", "model", b"model", "pin", b"pin", "rank", b"rank", "report", b"report", "secret", b"secret", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RenewLeaseRequest = RenewLeaseRequest
+Global___RenewLeaseRequest: _TypeAlias = RenewLeaseRequest  # noqa: Y015
 
-@typing.final
-class RenewLeaseResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RenewLeaseResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LEASE_MS_FIELD_NUMBER: builtins.int
-    VIEW_FIELD_NUMBER: builtins.int
-    lease_ms: builtins.int
-    @property
-    def view(self) -> global___View: ...
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    lease_ms: _builtins.int
+    @_builtins.property
+    def view(self) -> Global___View: ...
     def __init__(
         self,
         *,
-        lease_ms: builtins.int = ...,
-        view: global___View | None = ...,
+        lease_ms: _builtins.int = ...,
+        view: Global___View | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["view", b"view"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["lease_ms", b"lease_ms", "view", b"view"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["view", b"view"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_ms", b"lease_ms", "view", b"view"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RenewLeaseResponse = RenewLeaseResponse
+Global___RenewLeaseResponse: _TypeAlias = RenewLeaseResponse  # noqa: Y015
 
-@typing.final
-class ReleaseRankRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReleaseRankRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    RANK_FIELD_NUMBER: builtins.int
-    LEASE_EPOCH_FIELD_NUMBER: builtins.int
-    REPORT_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    sequence: builtins.int
-    secret: builtins.bytes
-    model: builtins.int
-    rank: builtins.int
-    lease_epoch: builtins.int
-    @property
-    def report(self) -> global___WorkerReport: ...
+    SESSION_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
+    LEASE_EPOCH_FIELD_NUMBER: _builtins.int
+    REPORT_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    sequence: _builtins.int
+    secret: _builtins.bytes
+    model: _builtins.int
+    rank: _builtins.int
+    lease_epoch: _builtins.int
+    @_builtins.property
+    def report(self) -> Global___WorkerReport: ...
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        sequence: builtins.int = ...,
-        secret: builtins.bytes = ...,
-        model: builtins.int = ...,
-        rank: builtins.int = ...,
-        lease_epoch: builtins.int = ...,
-        report: global___WorkerReport | None = ...,
+        session: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
+        model: _builtins.int = ...,
+        rank: _builtins.int = ...,
+        lease_epoch: _builtins.int = ...,
+        report: Global___WorkerReport | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["report", b"report"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["lease_epoch", b"lease_epoch", "model", b"model", "rank", b"rank", "report", b"report", "secret", b"secret", "sequence", b"sequence", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["report", b"report"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_epoch", b"lease_epoch", "model", b"model", "rank", b"rank", "report", b"report", "secret", b"secret", "sequence", b"sequence", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReleaseRankRequest = ReleaseRankRequest
+Global___ReleaseRankRequest: _TypeAlias = ReleaseRankRequest  # noqa: Y015
 
-@typing.final
-class ReleaseRankResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReleaseRankResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReleaseRankResponse = ReleaseRankResponse
+Global___ReleaseRankResponse: _TypeAlias = ReleaseRankResponse  # noqa: Y015
 
-@typing.final
-class StepTimes(google.protobuf.message.Message):
+@_typing.final
+class StepTimes(_message.Message):
     """The parts of a step in seconds, as means over recent steps. They add up to the step."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    COMPUTING_FIELD_NUMBER: builtins.int
-    SENDING_FIELD_NUMBER: builtins.int
-    WAITING_FIELD_NUMBER: builtins.int
-    COMMITTING_FIELD_NUMBER: builtins.int
-    RECEIVING_FIELD_NUMBER: builtins.int
-    computing: builtins.float
-    sending: builtins.float
-    waiting: builtins.float
-    committing: builtins.float
-    receiving: builtins.float
+    COMPUTING_FIELD_NUMBER: _builtins.int
+    SENDING_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
+    COMMITTING_FIELD_NUMBER: _builtins.int
+    RECEIVING_FIELD_NUMBER: _builtins.int
+    computing: _builtins.float
+    sending: _builtins.float
+    waiting: _builtins.float
+    committing: _builtins.float
+    receiving: _builtins.float
     def __init__(
         self,
         *,
-        computing: builtins.float = ...,
-        sending: builtins.float = ...,
-        waiting: builtins.float = ...,
-        committing: builtins.float = ...,
-        receiving: builtins.float = ...,
+        computing: _builtins.float = ...,
+        sending: _builtins.float = ...,
+        waiting: _builtins.float = ...,
+        committing: _builtins.float = ...,
+        receiving: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["committing", b"committing", "computing", b"computing", "receiving", b"receiving", "sending", b"sending", "waiting", b"waiting"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["committing", b"committing", "computing", b"computing", "receiving", b"receiving", "sending", b"sending", "waiting", b"waiting"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___StepTimes = StepTimes
+Global___StepTimes: _TypeAlias = StepTimes  # noqa: Y015
 
-@typing.final
-class ScalarPoint(google.protobuf.message.Message):
+@_typing.final
+class ScalarPoint(_message.Message):
     """The sum of `count` values of a scalar, of which the last belongs to `step`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STEP_FIELD_NUMBER: builtins.int
-    TOTAL_FIELD_NUMBER: builtins.int
-    COUNT_FIELD_NUMBER: builtins.int
-    step: builtins.int
-    total: builtins.float
-    count: builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    TOTAL_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    step: _builtins.int
+    total: _builtins.float
+    count: _builtins.int
     def __init__(
         self,
         *,
-        step: builtins.int = ...,
-        total: builtins.float = ...,
-        count: builtins.int = ...,
+        step: _builtins.int = ...,
+        total: _builtins.float = ...,
+        count: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["count", b"count", "step", b"step", "total", b"total"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "step", b"step", "total", b"total"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ScalarPoint = ScalarPoint
+Global___ScalarPoint: _TypeAlias = ScalarPoint  # noqa: Y015
 
-@typing.final
-class ScalarSeries(google.protobuf.message.Message):
+@_typing.final
+class ScalarSeries(_message.Message):
     """The points are in ascending order. `latest` is the value at the last step."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    POINTS_FIELD_NUMBER: builtins.int
-    LATEST_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    latest: builtins.float
-    @property
-    def points(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ScalarPoint]: ...
+    NAME_FIELD_NUMBER: _builtins.int
+    POINTS_FIELD_NUMBER: _builtins.int
+    LATEST_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    latest: _builtins.float
+    @_builtins.property
+    def points(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScalarPoint]: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        points: collections.abc.Iterable[global___ScalarPoint] | None = ...,
-        latest: builtins.float = ...,
+        name: _builtins.str = ...,
+        points: _abc.Iterable[Global___ScalarPoint] | None = ...,
+        latest: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["latest", b"latest", "name", b"name", "points", b"points"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["latest", b"latest", "name", b"name", "points", b"points"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ScalarSeries = ScalarSeries
+Global___ScalarSeries: _TypeAlias = ScalarSeries  # noqa: Y015
 
-@typing.final
-class WorkerReport(google.protobuf.message.Message):
+@_typing.final
+class WorkerReport(_message.Message):
     """The state of a rank, for monitoring. It is optional, and never affects training."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HOST_FIELD_NUMBER: builtins.int
-    DEVICE_FIELD_NUMBER: builtins.int
-    RESTARTS_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    SINCE_PUSH_S_FIELD_NUMBER: builtins.int
-    BLOCKED_S_FIELD_NUMBER: builtins.int
-    TIMES_FIELD_NUMBER: builtins.int
-    SCALARS_FIELD_NUMBER: builtins.int
-    host: builtins.str
-    device: builtins.str
-    restarts: builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    DEVICE_FIELD_NUMBER: _builtins.int
+    RESTARTS_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    SINCE_PUSH_S_FIELD_NUMBER: _builtins.int
+    BLOCKED_S_FIELD_NUMBER: _builtins.int
+    TIMES_FIELD_NUMBER: _builtins.int
+    SCALARS_FIELD_NUMBER: _builtins.int
+    host: _builtins.str
+    device: _builtins.str
+    restarts: _builtins.int
     """How often the rank had been claimed before this worker claimed it."""
-    step: builtins.int
+    step: _builtins.int
     """The step that the rank computes or has pushed."""
-    since_push_s: builtins.float
+    since_push_s: _builtins.float
     """Absent before the first push."""
-    blocked_s: builtins.float
+    blocked_s: _builtins.float
     """The age of the step or gather that the rank waits for, if there is one."""
-    @property
-    def times(self) -> global___StepTimes: ...
-    @property
-    def scalars(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ScalarSeries]:
+    @_builtins.property
+    def times(self) -> Global___StepTimes: ...
+    @_builtins.property
+    def scalars(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScalarSeries]:
         """The values since the last report."""
 
     def __init__(
         self,
         *,
-        host: builtins.str = ...,
-        device: builtins.str = ...,
-        restarts: builtins.int = ...,
-        step: builtins.int = ...,
-        since_push_s: builtins.float | None = ...,
-        blocked_s: builtins.float | None = ...,
-        times: global___StepTimes | None = ...,
-        scalars: collections.abc.Iterable[global___ScalarSeries] | None = ...,
+        host: _builtins.str = ...,
+        device: _builtins.str = ...,
+        restarts: _builtins.int = ...,
+        step: _builtins.int = ...,
+        since_push_s: _builtins.float | None = ...,
+        blocked_s: _builtins.float | None = ...,
+        times: Global___StepTimes | None = ...,
+        scalars: _abc.Iterable[Global___ScalarSeries] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_blocked_s", b"_blocked_s", "_since_push_s", b"_since_push_s", "blocked_s", b"blocked_s", "since_push_s", b"since_push_s", "times", b"times"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_blocked_s", b"_blocked_s", "_since_push_s", b"_since_push_s", "blocked_s", b"blocked_s", "device", b"device", "host", b"host", "restarts", b"restarts", "scalars", b"scalars", "since_push_s", b"since_push_s", "step", b"step", "times", b"times"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_blocked_s", b"_blocked_s"]) -> typing.Literal["blocked_s"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_since_push_s", b"_since_push_s"]) -> typing.Literal["since_push_s"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_blocked_s", b"_blocked_s", "_since_push_s", b"_since_push_s", "blocked_s", b"blocked_s", "since_push_s", b"since_push_s", "times", b"times"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_blocked_s", b"_blocked_s", "_since_push_s", b"_since_push_s", "blocked_s", b"blocked_s", "device", b"device", "host", b"host", "restarts", b"restarts", "scalars", b"scalars", "since_push_s", b"since_push_s", "step", b"step", "times", b"times"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__blocked_s: _TypeAlias = _typing.Literal["blocked_s"]  # noqa: Y015
+    _WhichOneofArgType__blocked_s: _TypeAlias = _typing.Literal["_blocked_s", b"_blocked_s"]  # noqa: Y015
+    _WhichOneofReturnType__since_push_s: _TypeAlias = _typing.Literal["since_push_s"]  # noqa: Y015
+    _WhichOneofArgType__since_push_s: _TypeAlias = _typing.Literal["_since_push_s", b"_since_push_s"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__blocked_s) -> _WhichOneofReturnType__blocked_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__since_push_s) -> _WhichOneofReturnType__since_push_s | None: ...
 
-global___WorkerReport = WorkerReport
+Global___WorkerReport: _TypeAlias = WorkerReport  # noqa: Y015
 
-@typing.final
-class ReadyRequest(google.protobuf.message.Message):
+@_typing.final
+class ReadyRequest(_message.Message):
     """A worker in ROUNDS mode reports that it has finished its local steps, and waits for the round's roster."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    RANK_FIELD_NUMBER: builtins.int
-    LEASE_EPOCH_FIELD_NUMBER: builtins.int
-    ROUND_FIELD_NUMBER: builtins.int
-    WEIGHT_FIELD_NUMBER: builtins.int
-    SIZE_BYTES_FIELD_NUMBER: builtins.int
-    WAIT_MS_FIELD_NUMBER: builtins.int
-    LOCAL_MS_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    secret: builtins.bytes
-    model: builtins.int
-    generation: builtins.int
-    rank: builtins.int
-    lease_epoch: builtins.int
-    round: builtins.int
-    weight: builtins.int
-    size_bytes: builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
+    LEASE_EPOCH_FIELD_NUMBER: _builtins.int
+    ROUND_FIELD_NUMBER: _builtins.int
+    WEIGHT_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    LOCAL_MS_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    secret: _builtins.bytes
+    model: _builtins.int
+    generation: _builtins.int
+    rank: _builtins.int
+    lease_epoch: _builtins.int
+    round: _builtins.int
+    weight: _builtins.int
+    size_bytes: _builtins.int
     """The encoded size of the worker's contribution."""
-    wait_ms: builtins.int
-    local_ms: builtins.int
+    wait_ms: _builtins.int
+    local_ms: _builtins.int
     """How long the worker's local steps take. If it is set, the worker asks the round to wait for members with a live
     lease, instead of only for the model's `grace_ms`.
     """
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        secret: builtins.bytes = ...,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        rank: builtins.int = ...,
-        lease_epoch: builtins.int = ...,
-        round: builtins.int = ...,
-        weight: builtins.int = ...,
-        size_bytes: builtins.int = ...,
-        wait_ms: builtins.int = ...,
-        local_ms: builtins.int | None = ...,
+        session: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        rank: _builtins.int = ...,
+        lease_epoch: _builtins.int = ...,
+        round: _builtins.int = ...,
+        weight: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+        wait_ms: _builtins.int = ...,
+        local_ms: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_local_ms", b"_local_ms", "local_ms", b"local_ms"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_local_ms", b"_local_ms", "generation", b"generation", "lease_epoch", b"lease_epoch", "local_ms", b"local_ms", "model", b"model", "rank", b"rank", "round", b"round", "secret", b"secret", "session", b"session", "size_bytes", b"size_bytes", "wait_ms", b"wait_ms", "weight", b"weight"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_local_ms", b"_local_ms"]) -> typing.Literal["local_ms"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_local_ms", b"_local_ms", "local_ms", b"local_ms"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_local_ms", b"_local_ms", "generation", b"generation", "lease_epoch", b"lease_epoch", "local_ms", b"local_ms", "model", b"model", "rank", b"rank", "round", b"round", "secret", b"secret", "session", b"session", "size_bytes", b"size_bytes", "wait_ms", b"wait_ms", "weight", b"weight"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__local_ms: _TypeAlias = _typing.Literal["local_ms"]  # noqa: Y015
+    _WhichOneofArgType__local_ms: _TypeAlias = _typing.Literal["_local_ms", b"_local_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__local_ms) -> _WhichOneofReturnType__local_ms | None: ...
 
-global___ReadyRequest = ReadyRequest
+Global___ReadyRequest: _TypeAlias = ReadyRequest  # noqa: Y015
 
-@typing.final
-class ReadyResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReadyResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VIEW_FIELD_NUMBER: builtins.int
-    MISSING_FIELD_NUMBER: builtins.int
-    CLOSES_IN_MS_FIELD_NUMBER: builtins.int
-    BEGIN_WITH_FIELD_NUMBER: builtins.int
-    closes_in_ms: builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
+    CLOSES_IN_MS_FIELD_NUMBER: _builtins.int
+    BEGIN_WITH_FIELD_NUMBER: _builtins.int
+    closes_in_ms: _builtins.int
     """The time until the round continues without the missing members, or 0 if too few members are ready."""
-    begin_with: builtins.int
+    begin_with: _builtins.int
     """The version from which a late worker rejoins the others, or 0 for any newer version."""
-    @property
-    def view(self) -> global___View:
+    @_builtins.property
+    def view(self) -> Global___View:
         """The round's roster, which may exclude the caller. A later round's view means that this round is over."""
 
-    @property
-    def missing(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The members that are not ready. Set only while the round has no roster."""
 
     def __init__(
         self,
         *,
-        view: global___View | None = ...,
-        missing: collections.abc.Iterable[builtins.int] | None = ...,
-        closes_in_ms: builtins.int = ...,
-        begin_with: builtins.int = ...,
+        view: Global___View | None = ...,
+        missing: _abc.Iterable[_builtins.int] | None = ...,
+        closes_in_ms: _builtins.int = ...,
+        begin_with: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["view", b"view"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["begin_with", b"begin_with", "closes_in_ms", b"closes_in_ms", "missing", b"missing", "view", b"view"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["view", b"view"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begin_with", b"begin_with", "closes_in_ms", b"closes_in_ms", "missing", b"missing", "view", b"view"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReadyResponse = ReadyResponse
+Global___ReadyResponse: _TypeAlias = ReadyResponse  # noqa: Y015
 
-@typing.final
-class RosterMember(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RosterMember(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RANK_FIELD_NUMBER: builtins.int
-    LEASE_EPOCH_FIELD_NUMBER: builtins.int
-    WEIGHT_FIELD_NUMBER: builtins.int
-    SIZE_BYTES_FIELD_NUMBER: builtins.int
-    rank: builtins.int
-    lease_epoch: builtins.int
-    weight: builtins.int
-    size_bytes: builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
+    LEASE_EPOCH_FIELD_NUMBER: _builtins.int
+    WEIGHT_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    rank: _builtins.int
+    lease_epoch: _builtins.int
+    weight: _builtins.int
+    size_bytes: _builtins.int
     def __init__(
         self,
         *,
-        rank: builtins.int = ...,
-        lease_epoch: builtins.int = ...,
-        weight: builtins.int = ...,
-        size_bytes: builtins.int = ...,
+        rank: _builtins.int = ...,
+        lease_epoch: _builtins.int = ...,
+        weight: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["lease_epoch", b"lease_epoch", "rank", b"rank", "size_bytes", b"size_bytes", "weight", b"weight"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_epoch", b"lease_epoch", "rank", b"rank", "size_bytes", b"size_bytes", "weight", b"weight"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RosterMember = RosterMember
+Global___RosterMember: _TypeAlias = RosterMember  # noqa: Y015
 
-@typing.final
-class Blocks(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Blocks(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FIRST_FIELD_NUMBER: builtins.int
-    COUNT_FIELD_NUMBER: builtins.int
-    first: builtins.int
-    count: builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    first: _builtins.int
+    count: _builtins.int
     def __init__(
         self,
         *,
-        first: builtins.int = ...,
-        count: builtins.int = ...,
+        first: _builtins.int = ...,
+        count: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["count", b"count", "first", b"first"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "first", b"first"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Blocks = Blocks
+Global___Blocks: _TypeAlias = Blocks  # noqa: Y015
 
-@typing.final
-class RoundRecord(google.protobuf.message.Message):
+@_typing.final
+class RoundRecord(_message.Message):
     """`late` lists the members that were not ready. A round has one record per roster if its roster was rebuilt. `before`
     lists the blocks that had already applied the round under an earlier roster.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ROUND_FIELD_NUMBER: builtins.int
-    VIEW_FIELD_NUMBER: builtins.int
-    MEMBERS_FIELD_NUMBER: builtins.int
-    LATE_FIELD_NUMBER: builtins.int
-    BEFORE_FIELD_NUMBER: builtins.int
-    round: builtins.int
-    view: builtins.int
-    @property
-    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RosterMember]: ...
-    @property
-    def late(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
-    @property
-    def before(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Blocks]: ...
+    ROUND_FIELD_NUMBER: _builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    LATE_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    round: _builtins.int
+    view: _builtins.int
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___RosterMember]: ...
+    @_builtins.property
+    def late(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def before(self) -> _containers.RepeatedCompositeFieldContainer[Global___Blocks]: ...
     def __init__(
         self,
         *,
-        round: builtins.int = ...,
-        view: builtins.int = ...,
-        members: collections.abc.Iterable[global___RosterMember] | None = ...,
-        late: collections.abc.Iterable[builtins.int] | None = ...,
-        before: collections.abc.Iterable[global___Blocks] | None = ...,
+        round: _builtins.int = ...,
+        view: _builtins.int = ...,
+        members: _abc.Iterable[Global___RosterMember] | None = ...,
+        late: _abc.Iterable[_builtins.int] | None = ...,
+        before: _abc.Iterable[Global___Blocks] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["before", b"before", "late", b"late", "members", b"members", "round", b"round", "view", b"view"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "late", b"late", "members", b"members", "round", b"round", "view", b"view"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RoundRecord = RoundRecord
+Global___RoundRecord: _TypeAlias = RoundRecord  # noqa: Y015
 
-@typing.final
-class ListRoundsRequest(google.protobuf.message.Message):
+@_typing.final
+class ListRoundsRequest(_message.Message):
     """Lists the rounds that follow `after_view` in order, as many as fit in a response."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    AFTER_VIEW_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    after_view: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    AFTER_VIEW_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    after_view: _builtins.int
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        after_view: builtins.int = ...,
+        model: _builtins.int = ...,
+        after_view: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["after_view", b"after_view", "model", b"model"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_view", b"after_view", "model", b"model"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListRoundsRequest = ListRoundsRequest
+Global___ListRoundsRequest: _TypeAlias = ListRoundsRequest  # noqa: Y015
 
-@typing.final
-class ListRoundsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListRoundsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ROUNDS_FIELD_NUMBER: builtins.int
-    MORE_FIELD_NUMBER: builtins.int
-    more: builtins.bool
-    @property
-    def rounds(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RoundRecord]: ...
+    ROUNDS_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    more: _builtins.bool
+    @_builtins.property
+    def rounds(self) -> _containers.RepeatedCompositeFieldContainer[Global___RoundRecord]: ...
     def __init__(
         self,
         *,
-        rounds: collections.abc.Iterable[global___RoundRecord] | None = ...,
-        more: builtins.bool = ...,
+        rounds: _abc.Iterable[Global___RoundRecord] | None = ...,
+        more: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["more", b"more", "rounds", b"rounds"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["more", b"more", "rounds", b"rounds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListRoundsResponse = ListRoundsResponse
+Global___ListRoundsResponse: _TypeAlias = ListRoundsResponse  # noqa: Y015
 
-@typing.final
-class SetLearningRateRequest(google.protobuf.message.Message):
+@_typing.final
+class SetLearningRateRequest(_message.Message):
     """Changes the learning rate from the same step in every block. The rate is a double, so that a value that does not fit
     a float32 is rejected instead of rounded.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    LEARNING_RATE_FIELD_NUMBER: builtins.int
-    FROM_STEP_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    sequence: builtins.int
-    secret: builtins.bytes
-    model: builtins.int
-    generation: builtins.int
-    learning_rate: builtins.float
-    from_step: builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    LEARNING_RATE_FIELD_NUMBER: _builtins.int
+    FROM_STEP_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    sequence: _builtins.int
+    secret: _builtins.bytes
+    model: _builtins.int
+    generation: _builtins.int
+    learning_rate: _builtins.float
+    from_step: _builtins.int
     """If unset, the earliest possible step."""
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        sequence: builtins.int = ...,
-        secret: builtins.bytes = ...,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        learning_rate: builtins.float = ...,
-        from_step: builtins.int | None = ...,
+        session: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        learning_rate: _builtins.float = ...,
+        from_step: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_from_step", b"_from_step", "from_step", b"from_step"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_from_step", b"_from_step", "from_step", b"from_step", "generation", b"generation", "learning_rate", b"learning_rate", "model", b"model", "secret", b"secret", "sequence", b"sequence", "session", b"session"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_from_step", b"_from_step"]) -> typing.Literal["from_step"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_from_step", b"_from_step", "from_step", b"from_step"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_from_step", b"_from_step", "from_step", b"from_step", "generation", b"generation", "learning_rate", b"learning_rate", "model", b"model", "secret", b"secret", "sequence", b"sequence", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__from_step: _TypeAlias = _typing.Literal["from_step"]  # noqa: Y015
+    _WhichOneofArgType__from_step: _TypeAlias = _typing.Literal["_from_step", b"_from_step"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__from_step) -> _WhichOneofReturnType__from_step | None: ...
 
-global___SetLearningRateRequest = SetLearningRateRequest
+Global___SetLearningRateRequest: _TypeAlias = SetLearningRateRequest  # noqa: Y015
 
-@typing.final
-class PinModelRequest(google.protobuf.message.Message):
+@_typing.final
+class PinModelRequest(_message.Message):
     """A pin retains a model's weights and optimizer state at one step. Each model has at most one pin, and a cluster has
     only a few.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    sequence: builtins.int
-    secret: builtins.bytes
-    model: builtins.int
-    generation: builtins.int
-    step: builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    sequence: _builtins.int
+    secret: _builtins.bytes
+    model: _builtins.int
+    generation: _builtins.int
+    step: _builtins.int
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        sequence: builtins.int = ...,
-        secret: builtins.bytes = ...,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        step: builtins.int | None = ...,
+        session: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        step: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_step", b"_step", "step", b"step"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_step", b"_step", "generation", b"generation", "model", b"model", "secret", b"secret", "sequence", b"sequence", "session", b"session", "step", b"step"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_step", b"_step"]) -> typing.Literal["step"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_step", b"_step", "step", b"step"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_step", b"_step", "generation", b"generation", "model", b"model", "secret", b"secret", "sequence", b"sequence", "session", b"session", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__step: _TypeAlias = _typing.Literal["step"]  # noqa: Y015
+    _WhichOneofArgType__step: _TypeAlias = _typing.Literal["_step", b"_step"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__step) -> _WhichOneofReturnType__step | None: ...
 
-global___PinModelRequest = PinModelRequest
+Global___PinModelRequest: _TypeAlias = PinModelRequest  # noqa: Y015
 
-@typing.final
-class PinModelResponse(google.protobuf.message.Message):
+@_typing.final
+class PinModelResponse(_message.Message):
     """The pin ends after `lease_ms` unless renewed, and after `life_ms` in any case."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PIN_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    LEASE_MS_FIELD_NUMBER: builtins.int
-    LIFE_MS_FIELD_NUMBER: builtins.int
-    pin: builtins.int
-    step: builtins.int
-    lease_ms: builtins.int
-    life_ms: builtins.int
+    PIN_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    LIFE_MS_FIELD_NUMBER: _builtins.int
+    pin: _builtins.int
+    step: _builtins.int
+    lease_ms: _builtins.int
+    life_ms: _builtins.int
     def __init__(
         self,
         *,
-        pin: builtins.int = ...,
-        step: builtins.int = ...,
-        lease_ms: builtins.int = ...,
-        life_ms: builtins.int = ...,
+        pin: _builtins.int = ...,
+        step: _builtins.int = ...,
+        lease_ms: _builtins.int = ...,
+        life_ms: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["lease_ms", b"lease_ms", "life_ms", b"life_ms", "pin", b"pin", "step", b"step"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_ms", b"lease_ms", "life_ms", b"life_ms", "pin", b"pin", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PinModelResponse = PinModelResponse
+Global___PinModelResponse: _TypeAlias = PinModelResponse  # noqa: Y015
 
-@typing.final
-class ReleasePinRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReleasePinRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    PIN_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    sequence: builtins.int
-    secret: builtins.bytes
-    model: builtins.int
-    generation: builtins.int
-    pin: builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    PIN_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    sequence: _builtins.int
+    secret: _builtins.bytes
+    model: _builtins.int
+    generation: _builtins.int
+    pin: _builtins.int
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        sequence: builtins.int = ...,
-        secret: builtins.bytes = ...,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        pin: builtins.int = ...,
+        session: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        pin: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "model", b"model", "pin", b"pin", "secret", b"secret", "sequence", b"sequence", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "model", b"model", "pin", b"pin", "secret", b"secret", "sequence", b"sequence", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReleasePinRequest = ReleasePinRequest
+Global___ReleasePinRequest: _TypeAlias = ReleasePinRequest  # noqa: Y015
 
-@typing.final
-class ReleasePinResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReleasePinResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReleasePinResponse = ReleasePinResponse
+Global___ReleasePinResponse: _TypeAlias = ReleasePinResponse  # noqa: Y015
 
-@typing.final
-class DeleteModelRequest(google.protobuf.message.Message):
+@_typing.final
+class DeleteModelRequest(_message.Message):
     """A deleted model's ID is never reused, but its name is free immediately. `force` deletes it even if workers hold its
     ranks. `loading` deletes it only if this session is loading it and has not opened it. `unpublished` deletes it only
     if it has no published version.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    FORCE_FIELD_NUMBER: builtins.int
-    LOADING_FIELD_NUMBER: builtins.int
-    UNPUBLISHED_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    sequence: builtins.int
-    secret: builtins.bytes
-    model: builtins.int
-    generation: builtins.int
-    force: builtins.bool
-    loading: builtins.bool
-    unpublished: builtins.bool
+    SESSION_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    LOADING_FIELD_NUMBER: _builtins.int
+    UNPUBLISHED_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    sequence: _builtins.int
+    secret: _builtins.bytes
+    model: _builtins.int
+    generation: _builtins.int
+    force: _builtins.bool
+    loading: _builtins.bool
+    unpublished: _builtins.bool
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        sequence: builtins.int = ...,
-        secret: builtins.bytes = ...,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        force: builtins.bool = ...,
-        loading: builtins.bool = ...,
-        unpublished: builtins.bool = ...,
+        session: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        force: _builtins.bool = ...,
+        loading: _builtins.bool = ...,
+        unpublished: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["force", b"force", "generation", b"generation", "loading", b"loading", "model", b"model", "secret", b"secret", "sequence", b"sequence", "session", b"session", "unpublished", b"unpublished"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "generation", b"generation", "loading", b"loading", "model", b"model", "secret", b"secret", "sequence", b"sequence", "session", b"session", "unpublished", b"unpublished"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteModelRequest = DeleteModelRequest
+Global___DeleteModelRequest: _TypeAlias = DeleteModelRequest  # noqa: Y015
 
-@typing.final
-class DeleteModelResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteModelResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteModelResponse = DeleteModelResponse
+Global___DeleteModelResponse: _TypeAlias = DeleteModelResponse  # noqa: Y015
 
-@typing.final
-class LoadModelRequest(google.protobuf.message.Message):
+@_typing.final
+class LoadModelRequest(_message.Message):
     """Creates the next generation of the named model, or its first. The new model has its own ID and no name until it is
     opened. The caller receives the initialization lease. If the lease ends before the model is opened, the model is
     deleted.
@@ -2199,1033 +2437,1132 @@ class LoadModelRequest(google.protobuf.message.Message):
     3 and 4 need the admin role. 0 means 2 if the caller holds a rank, and 1 otherwise.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    SPEC_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    RATES_FIELD_NUMBER: builtins.int
-    STRIPES_FIELD_NUMBER: builtins.int
-    SHIFTS_FIELD_NUMBER: builtins.int
-    CHANGES_FIELD_NUMBER: builtins.int
-    PARTS_FIELD_NUMBER: builtins.int
-    REPLACEMENT_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    sequence: builtins.int
-    secret: builtins.bytes
-    step: builtins.int
-    stripes: builtins.bool
-    shifts: builtins.bool
-    changes: builtins.bool
-    parts: builtins.int
-    replacement: builtins.int
-    @property
-    def spec(self) -> global___ModelSpec: ...
-    @property
-    def rates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RateFrom]: ...
+    SESSION_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    RATES_FIELD_NUMBER: _builtins.int
+    STRIPES_FIELD_NUMBER: _builtins.int
+    SHIFTS_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    PARTS_FIELD_NUMBER: _builtins.int
+    REPLACEMENT_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    sequence: _builtins.int
+    secret: _builtins.bytes
+    step: _builtins.int
+    stripes: _builtins.bool
+    shifts: _builtins.bool
+    changes: _builtins.bool
+    parts: _builtins.int
+    replacement: _builtins.int
+    @_builtins.property
+    def spec(self) -> Global___ModelSpec: ...
+    @_builtins.property
+    def rates(self) -> _containers.RepeatedCompositeFieldContainer[Global___RateFrom]: ...
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        sequence: builtins.int = ...,
-        secret: builtins.bytes = ...,
-        spec: global___ModelSpec | None = ...,
-        step: builtins.int = ...,
-        rates: collections.abc.Iterable[global___RateFrom] | None = ...,
-        stripes: builtins.bool = ...,
-        shifts: builtins.bool = ...,
-        changes: builtins.bool = ...,
-        parts: builtins.int | None = ...,
-        replacement: builtins.int = ...,
+        session: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
+        spec: Global___ModelSpec | None = ...,
+        step: _builtins.int = ...,
+        rates: _abc.Iterable[Global___RateFrom] | None = ...,
+        stripes: _builtins.bool = ...,
+        shifts: _builtins.bool = ...,
+        changes: _builtins.bool = ...,
+        parts: _builtins.int | None = ...,
+        replacement: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_parts", b"_parts", "parts", b"parts", "spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_parts", b"_parts", "changes", b"changes", "parts", b"parts", "rates", b"rates", "replacement", b"replacement", "secret", b"secret", "sequence", b"sequence", "session", b"session", "shifts", b"shifts", "spec", b"spec", "step", b"step", "stripes", b"stripes"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_parts", b"_parts"]) -> typing.Literal["parts"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_parts", b"_parts", "parts", b"parts", "spec", b"spec"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_parts", b"_parts", "changes", b"changes", "parts", b"parts", "rates", b"rates", "replacement", b"replacement", "secret", b"secret", "sequence", b"sequence", "session", b"session", "shifts", b"shifts", "spec", b"spec", "step", b"step", "stripes", b"stripes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__parts: _TypeAlias = _typing.Literal["parts"]  # noqa: Y015
+    _WhichOneofArgType__parts: _TypeAlias = _typing.Literal["_parts", b"_parts"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__parts) -> _WhichOneofReturnType__parts | None: ...
 
-global___LoadModelRequest = LoadModelRequest
+Global___LoadModelRequest: _TypeAlias = LoadModelRequest  # noqa: Y015
 
-@typing.final
-class LoadModelResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LoadModelResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    EPOCH_FIELD_NUMBER: builtins.int
-    LEASE_MS_FIELD_NUMBER: builtins.int
-    epoch: builtins.int
-    lease_ms: builtins.int
-    @property
-    def model(self) -> global___ModelDescription: ...
+    MODEL_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    epoch: _builtins.int
+    lease_ms: _builtins.int
+    @_builtins.property
+    def model(self) -> Global___ModelDescription: ...
     def __init__(
         self,
         *,
-        model: global___ModelDescription | None = ...,
-        epoch: builtins.int = ...,
-        lease_ms: builtins.int = ...,
+        model: Global___ModelDescription | None = ...,
+        epoch: _builtins.int = ...,
+        lease_ms: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["model", b"model"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "lease_ms", b"lease_ms", "model", b"model"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["model", b"model"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "lease_ms", b"lease_ms", "model", b"model"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LoadModelResponse = LoadModelResponse
+Global___LoadModelResponse: _TypeAlias = LoadModelResponse  # noqa: Y015
 
-@typing.final
-class ListModelsRequest(google.protobuf.message.Message):
+@_typing.final
+class ListModelsRequest(_message.Message):
     """Lists the names after `after` in order, as many as fit in a response."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    AFTER_FIELD_NUMBER: builtins.int
-    after: builtins.str
+    AFTER_FIELD_NUMBER: _builtins.int
+    after: _builtins.str
     def __init__(
         self,
         *,
-        after: builtins.str = ...,
+        after: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["after", b"after"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListModelsRequest = ListModelsRequest
+Global___ListModelsRequest: _TypeAlias = ListModelsRequest  # noqa: Y015
 
-@typing.final
-class ModelSummary(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ModelSummary(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    PARAMETERS_FIELD_NUMBER: builtins.int
-    OPEN_FIELD_NUMBER: builtins.int
-    RANKS_FIELD_NUMBER: builtins.int
-    RANKS_HELD_FIELD_NUMBER: builtins.int
-    OPTIMIZER_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    name: builtins.str
-    parameters: builtins.int
-    open: builtins.bool
-    ranks: builtins.int
-    ranks_held: builtins.int
-    optimizer: builtins.str
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    PARAMETERS_FIELD_NUMBER: _builtins.int
+    OPEN_FIELD_NUMBER: _builtins.int
+    RANKS_FIELD_NUMBER: _builtins.int
+    RANKS_HELD_FIELD_NUMBER: _builtins.int
+    OPTIMIZER_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    name: _builtins.str
+    parameters: _builtins.int
+    open: _builtins.bool
+    ranks: _builtins.int
+    ranks_held: _builtins.int
+    optimizer: _builtins.str
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        name: builtins.str = ...,
-        parameters: builtins.int = ...,
-        open: builtins.bool = ...,
-        ranks: builtins.int = ...,
-        ranks_held: builtins.int = ...,
-        optimizer: builtins.str = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        name: _builtins.str = ...,
+        parameters: _builtins.int = ...,
+        open: _builtins.bool = ...,
+        ranks: _builtins.int = ...,
+        ranks_held: _builtins.int = ...,
+        optimizer: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "model", b"model", "name", b"name", "open", b"open", "optimizer", b"optimizer", "parameters", b"parameters", "ranks", b"ranks", "ranks_held", b"ranks_held"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "model", b"model", "name", b"name", "open", b"open", "optimizer", b"optimizer", "parameters", b"parameters", "ranks", b"ranks", "ranks_held", b"ranks_held"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ModelSummary = ModelSummary
+Global___ModelSummary: _TypeAlias = ModelSummary  # noqa: Y015
 
-@typing.final
-class ListModelsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListModelsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODELS_FIELD_NUMBER: builtins.int
-    MORE_FIELD_NUMBER: builtins.int
-    more: builtins.bool
-    @property
-    def models(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ModelSummary]: ...
+    MODELS_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    more: _builtins.bool
+    @_builtins.property
+    def models(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelSummary]: ...
     def __init__(
         self,
         *,
-        models: collections.abc.Iterable[global___ModelSummary] | None = ...,
-        more: builtins.bool = ...,
+        models: _abc.Iterable[Global___ModelSummary] | None = ...,
+        more: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["models", b"models", "more", b"more"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["models", b"models", "more", b"more"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListModelsResponse = ListModelsResponse
+Global___ListModelsResponse: _TypeAlias = ListModelsResponse  # noqa: Y015
 
-@typing.final
-class SetLearningRateResponse(google.protobuf.message.Message):
+@_typing.final
+class SetLearningRateResponse(_message.Message):
     """`from_step` is later than the requested step if training had already passed that step."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FROM_STEP_FIELD_NUMBER: builtins.int
-    from_step: builtins.int
+    FROM_STEP_FIELD_NUMBER: _builtins.int
+    from_step: _builtins.int
     def __init__(
         self,
         *,
-        from_step: builtins.int = ...,
+        from_step: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["from_step", b"from_step"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_step", b"from_step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetLearningRateResponse = SetLearningRateResponse
+Global___SetLearningRateResponse: _TypeAlias = SetLearningRateResponse  # noqa: Y015
 
-@typing.final
-class PushHello(google.protobuf.message.Message):
+@_typing.final
+class PushHello(_message.Message):
     """---- the hot path
     The first frame of a PushPull or Initialize stream.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    GROUP_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    PLACEMENT_EPOCH_FIELD_NUMBER: builtins.int
-    VIEW_FIELD_NUMBER: builtins.int
-    RANK_FIELD_NUMBER: builtins.int
-    LEASE_EPOCH_FIELD_NUMBER: builtins.int
-    WANT_WEIGHTS_FIELD_NUMBER: builtins.int
-    INITIALIZATION_EPOCH_FIELD_NUMBER: builtins.int
-    PROTOCOL_FIELD_NUMBER: builtins.int
-    WEIGHTS_CODEC_FIELD_NUMBER: builtins.int
-    LANE_FIELD_NUMBER: builtins.int
-    RESUMED_STEP_FIELD_NUMBER: builtins.int
-    WANT_SUMS_FIELD_NUMBER: builtins.int
-    RESENDS_FIELD_NUMBER: builtins.int
-    cluster: builtins.bytes
-    group: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    placement_epoch: builtins.int
-    view: builtins.int
-    rank: builtins.int
-    lease_epoch: builtins.int
-    want_weights: builtins.bool
-    initialization_epoch: builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    PLACEMENT_EPOCH_FIELD_NUMBER: _builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
+    LEASE_EPOCH_FIELD_NUMBER: _builtins.int
+    WANT_WEIGHTS_FIELD_NUMBER: _builtins.int
+    INITIALIZATION_EPOCH_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    WEIGHTS_CODEC_FIELD_NUMBER: _builtins.int
+    LANE_FIELD_NUMBER: _builtins.int
+    RESUMED_STEP_FIELD_NUMBER: _builtins.int
+    WANT_SUMS_FIELD_NUMBER: _builtins.int
+    RESENDS_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.bytes
+    group: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    placement_epoch: _builtins.int
+    view: _builtins.int
+    rank: _builtins.int
+    lease_epoch: _builtins.int
+    want_weights: _builtins.bool
+    initialization_epoch: _builtins.int
     """Used only by Initialize."""
-    protocol: builtins.int
+    protocol: _builtins.int
     """Must be 1."""
-    weights_codec: global___Codec.ValueType
+    weights_codec: Global___Codec.ValueType
     """The encoding of the weights that the server returns on this stream."""
-    lane: builtins.int
+    lane: _builtins.int
     """The newest data connection (lane) version that the client supports. With 0, all frames use this gRPC stream."""
-    resumed_step: builtins.int
+    resumed_step: _builtins.int
     """The step at which a restarted rank resumed."""
-    want_sums: builtins.bool
+    want_sums: _builtins.bool
     """The rank updates its own copy of the model. SUMMED frames then carry each sum, and acknowledgments carry the digest
     of each new version.
     """
-    resends: builtins.bool
+    resends: _builtins.bool
     """The client responds to RESEND with REWIND, so the stream can stay open when the view changes."""
     def __init__(
         self,
         *,
-        cluster: builtins.bytes = ...,
-        group: builtins.int = ...,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        placement_epoch: builtins.int = ...,
-        view: builtins.int = ...,
-        rank: builtins.int = ...,
-        lease_epoch: builtins.int = ...,
-        want_weights: builtins.bool = ...,
-        initialization_epoch: builtins.int = ...,
-        protocol: builtins.int = ...,
-        weights_codec: global___Codec.ValueType = ...,
-        lane: builtins.int = ...,
-        resumed_step: builtins.int | None = ...,
-        want_sums: builtins.bool = ...,
-        resends: builtins.bool = ...,
+        cluster: _builtins.bytes = ...,
+        group: _builtins.int = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        placement_epoch: _builtins.int = ...,
+        view: _builtins.int = ...,
+        rank: _builtins.int = ...,
+        lease_epoch: _builtins.int = ...,
+        want_weights: _builtins.bool = ...,
+        initialization_epoch: _builtins.int = ...,
+        protocol: _builtins.int = ...,
+        weights_codec: Global___Codec.ValueType = ...,
+        lane: _builtins.int = ...,
+        resumed_step: _builtins.int | None = ...,
+        want_sums: _builtins.bool = ...,
+        resends: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_resumed_step", b"_resumed_step", "resumed_step", b"resumed_step"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_resumed_step", b"_resumed_step", "cluster", b"cluster", "generation", b"generation", "group", b"group", "initialization_epoch", b"initialization_epoch", "lane", b"lane", "lease_epoch", b"lease_epoch", "model", b"model", "placement_epoch", b"placement_epoch", "protocol", b"protocol", "rank", b"rank", "resends", b"resends", "resumed_step", b"resumed_step", "view", b"view", "want_sums", b"want_sums", "want_weights", b"want_weights", "weights_codec", b"weights_codec"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_resumed_step", b"_resumed_step"]) -> typing.Literal["resumed_step"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_resumed_step", b"_resumed_step", "resumed_step", b"resumed_step"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_resumed_step", b"_resumed_step", "cluster", b"cluster", "generation", b"generation", "group", b"group", "initialization_epoch", b"initialization_epoch", "lane", b"lane", "lease_epoch", b"lease_epoch", "model", b"model", "placement_epoch", b"placement_epoch", "protocol", b"protocol", "rank", b"rank", "resends", b"resends", "resumed_step", b"resumed_step", "view", b"view", "want_sums", b"want_sums", "want_weights", b"want_weights", "weights_codec", b"weights_codec"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__resumed_step: _TypeAlias = _typing.Literal["resumed_step"]  # noqa: Y015
+    _WhichOneofArgType__resumed_step: _TypeAlias = _typing.Literal["_resumed_step", b"_resumed_step"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__resumed_step) -> _WhichOneofReturnType__resumed_step | None: ...
 
-global___PushHello = PushHello
+Global___PushHello: _TypeAlias = PushHello  # noqa: Y015
 
-@typing.final
-class LaneOffer(google.protobuf.message.Message):
+@_typing.final
+class LaneOffer(_message.Message):
     """Offers a dedicated TCP connection (lane) for the frames of a push stream (docs/formats.md). The server sends the
     offer in its first reply to a hello with `lane`, and the client responds in its next frame. The gRPC stream stays
     open and reports the final status.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VERSION_FIELD_NUMBER: builtins.int
-    PORT_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    version: builtins.int
-    port: builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    port: _builtins.int
     """A port on the host at which the client reached this server."""
-    key: builtins.bytes
+    key: _builtins.bytes
     """A single-use key that is valid for a few seconds."""
     def __init__(
         self,
         *,
-        version: builtins.int = ...,
-        port: builtins.int = ...,
-        key: builtins.bytes = ...,
+        version: _builtins.int = ...,
+        port: _builtins.int = ...,
+        key: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "port", b"port", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "port", b"port", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LaneOffer = LaneOffer
+Global___LaneOffer: _TypeAlias = LaneOffer  # noqa: Y015
 
-@typing.final
-class StepPlan(google.protobuf.message.Message):
+@_typing.final
+class StepPlan(_message.Message):
     """The settings that all ranks must agree on for one step. The leader compares the serialized bytes."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HYPERPARAMETERS_FIELD_NUMBER: builtins.int
-    MAX_GRAD_NORM_FIELD_NUMBER: builtins.int
-    TRACKED_FIELD_NUMBER: builtins.int
-    EXPLICIT_RATES_FIELD_NUMBER: builtins.int
-    TABLE_RATES_FIELD_NUMBER: builtins.int
-    max_grad_norm: builtins.float
+    HYPERPARAMETERS_FIELD_NUMBER: _builtins.int
+    MAX_GRAD_NORM_FIELD_NUMBER: _builtins.int
+    TRACKED_FIELD_NUMBER: _builtins.int
+    EXPLICIT_RATES_FIELD_NUMBER: _builtins.int
+    TABLE_RATES_FIELD_NUMBER: _builtins.int
+    max_grad_norm: _builtins.float
     """0 disables gradient clipping."""
-    tracked: builtins.str
+    tracked: _builtins.str
     """The names of the objects whose state each rank stores with the step."""
-    @property
-    def hyperparameters(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
+    @_builtins.property
+    def hyperparameters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """The hyperparameters of each parameter group in turn. Within a group, they have the order of the optimizer's
         parameters. A model without parameter groups counts as one group.
         """
 
-    @property
-    def explicit_rates(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def explicit_rates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The groups for which the push names the learning rate of the model's spec. In any other group, that rate stands for
         the model's current rate, which SetLearningRate may have changed.
         """
 
-    @property
-    def table_rates(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
+    @_builtins.property
+    def table_rates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """Empty, or the learning rate of each table. A table with the value -1 uses the model's rate."""
 
     def __init__(
         self,
         *,
-        hyperparameters: collections.abc.Iterable[builtins.float] | None = ...,
-        max_grad_norm: builtins.float = ...,
-        tracked: builtins.str = ...,
-        explicit_rates: collections.abc.Iterable[builtins.int] | None = ...,
-        table_rates: collections.abc.Iterable[builtins.float] | None = ...,
+        hyperparameters: _abc.Iterable[_builtins.float] | None = ...,
+        max_grad_norm: _builtins.float = ...,
+        tracked: _builtins.str = ...,
+        explicit_rates: _abc.Iterable[_builtins.int] | None = ...,
+        table_rates: _abc.Iterable[_builtins.float] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["explicit_rates", b"explicit_rates", "hyperparameters", b"hyperparameters", "max_grad_norm", b"max_grad_norm", "table_rates", b"table_rates", "tracked", b"tracked"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["explicit_rates", b"explicit_rates", "hyperparameters", b"hyperparameters", "max_grad_norm", b"max_grad_norm", "table_rates", b"table_rates", "tracked", b"tracked"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___StepPlan = StepPlan
+Global___StepPlan: _TypeAlias = StepPlan  # noqa: Y015
 
-@typing.final
-class FurtherPush(google.protobuf.message.Message):
+@_typing.final
+class FurtherPush(_message.Message):
     """A further block of a run. The fields mean the same as in PushHeader, which describes the run's first block."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KIND_FIELD_NUMBER: builtins.int
-    CODEC_FIELD_NUMBER: builtins.int
-    CRC_FIELD_NUMBER: builtins.int
-    WANT_WEIGHTS_FIELD_NUMBER: builtins.int
-    ABSENT_FIELD_NUMBER: builtins.int
-    SIZE_FIELD_NUMBER: builtins.int
-    kind: global___PushKind.ValueType
-    codec: global___Codec.ValueType
-    crc: builtins.int
-    want_weights: builtins.bool
-    absent: builtins.bytes
-    size: builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    CODEC_FIELD_NUMBER: _builtins.int
+    CRC_FIELD_NUMBER: _builtins.int
+    WANT_WEIGHTS_FIELD_NUMBER: _builtins.int
+    ABSENT_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    kind: Global___PushKind.ValueType
+    codec: Global___Codec.ValueType
+    crc: _builtins.int
+    want_weights: _builtins.bool
+    absent: _builtins.bytes
+    size: _builtins.int
     """The length of this block's share of the payload."""
     def __init__(
         self,
         *,
-        kind: global___PushKind.ValueType = ...,
-        codec: global___Codec.ValueType = ...,
-        crc: builtins.int = ...,
-        want_weights: builtins.bool = ...,
-        absent: builtins.bytes = ...,
-        size: builtins.int = ...,
+        kind: Global___PushKind.ValueType = ...,
+        codec: Global___Codec.ValueType = ...,
+        crc: _builtins.int = ...,
+        want_weights: _builtins.bool = ...,
+        absent: _builtins.bytes = ...,
+        size: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["absent", b"absent", "codec", b"codec", "crc", b"crc", "kind", b"kind", "size", b"size", "want_weights", b"want_weights"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "codec", b"codec", "crc", b"crc", "kind", b"kind", "size", b"size", "want_weights", b"want_weights"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___FurtherPush = FurtherPush
+Global___FurtherPush: _TypeAlias = FurtherPush  # noqa: Y015
 
-@typing.final
-class PushHeader(google.protobuf.message.Message):
+@_typing.final
+class PushHeader(_message.Message):
     """Describes a run: one rank's gradients for one or more blocks that are consecutive in the group's shard."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HELLO_FIELD_NUMBER: builtins.int
-    BLOCK_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    KIND_FIELD_NUMBER: builtins.int
-    CODEC_FIELD_NUMBER: builtins.int
-    CRC_FIELD_NUMBER: builtins.int
-    WANT_WEIGHTS_FIELD_NUMBER: builtins.int
-    PART_FIELD_NUMBER: builtins.int
-    SCALARS_FIELD_NUMBER: builtins.int
-    LANE_FIELD_NUMBER: builtins.int
-    PLAN_FIELD_NUMBER: builtins.int
-    ABSENT_FIELD_NUMBER: builtins.int
-    HOLD_FIELD_NUMBER: builtins.int
-    NORM_FIELD_NUMBER: builtins.int
-    VIEW_FIELD_NUMBER: builtins.int
-    BASE_VERSION_FIELD_NUMBER: builtins.int
-    MORE_FIELD_NUMBER: builtins.int
-    BUNDLED_FIELD_NUMBER: builtins.int
-    POSITION_FIELD_NUMBER: builtins.int
-    FURTHER_FIELD_NUMBER: builtins.int
-    WANT_TIMES_FIELD_NUMBER: builtins.int
-    block: builtins.int
-    step: builtins.int
-    kind: global___PushKind.ValueType
-    codec: global___Codec.ValueType
-    crc: builtins.int
+    HELLO_FIELD_NUMBER: _builtins.int
+    BLOCK_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    CODEC_FIELD_NUMBER: _builtins.int
+    CRC_FIELD_NUMBER: _builtins.int
+    WANT_WEIGHTS_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
+    SCALARS_FIELD_NUMBER: _builtins.int
+    LANE_FIELD_NUMBER: _builtins.int
+    PLAN_FIELD_NUMBER: _builtins.int
+    ABSENT_FIELD_NUMBER: _builtins.int
+    HOLD_FIELD_NUMBER: _builtins.int
+    NORM_FIELD_NUMBER: _builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    BASE_VERSION_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    BUNDLED_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    FURTHER_FIELD_NUMBER: _builtins.int
+    WANT_TIMES_FIELD_NUMBER: _builtins.int
+    block: _builtins.int
+    step: _builtins.int
+    kind: Global___PushKind.ValueType
+    codec: Global___Codec.ValueType
+    crc: _builtins.int
     """The CRC32C of the first block's share of the payload."""
-    want_weights: builtins.bool
+    want_weights: _builtins.bool
     """Requests the updated block in the response."""
-    part: builtins.int
+    part: _builtins.int
     """In an INITIAL frame from a checkpoint, 0 selects the weights and n selects the optimizer's n-th array."""
-    lane: global___LaneAnswer.ValueType
+    lane: Global___LaneAnswer.ValueType
     """The response to a LaneOffer. No other field is set."""
-    plan: builtins.bytes
+    plan: _builtins.bytes
     """A serialized StepPlan. If it is empty, the step uses the hyperparameters of the model's spec."""
-    absent: builtins.bytes
+    absent: _builtins.bytes
     """A little-endian bit mask. Bit n is set if this rank has no value for the block's n-th tensor."""
-    hold: builtins.bool
+    hold: _builtins.bool
     """The leader does not log the sum until this rank sends RELEASE. A plan with gradient clipping implies `hold`."""
-    norm: builtins.float
+    norm: _builtins.float
     """In RELEASE, the norm of the entire mean gradient, or -1 to skip the step."""
-    view: builtins.int
+    view: _builtins.int
     """In RELEASE, the view whose sums `norm` was computed from, or 0 if the norm is valid for every view."""
-    base_version: builtins.int
+    base_version: _builtins.int
     """In ASP and SSP modes, the version of this block that the gradient was computed from. It is used for metrics."""
-    more: builtins.bool
+    more: _builtins.bool
     """The table rows in the payload continue in the next frame. Only the last frame gets a response."""
-    bundled: builtins.bool
+    bundled: _builtins.bool
     """Asks a leader of 0.12.0 to log this block in one entry with the next frame's block. It needs `bundles`."""
-    position: builtins.bytes
+    position: _builtins.bytes
     """In ASP and SSP modes, the rank's record with the key "position", which is stored in the run's log entry."""
-    want_times: builtins.bool
+    want_times: _builtins.bool
     """Requests a TIMES response before the step's last acknowledgment."""
-    @property
-    def hello(self) -> global___PushHello: ...
-    @property
-    def scalars(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
+    @_builtins.property
+    def hello(self) -> Global___PushHello: ...
+    @_builtins.property
+    def scalars(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """The block's optimizer scalars, which are sent with part 0 of a checkpoint."""
 
-    @property
-    def further(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___FurtherPush]:
+    @_builtins.property
+    def further(self) -> _containers.RepeatedCompositeFieldContainer[Global___FurtherPush]:
         """The blocks after the first, whose payloads follow in this order. They are allowed only after a response with `runs`."""
 
     def __init__(
         self,
         *,
-        hello: global___PushHello | None = ...,
-        block: builtins.int = ...,
-        step: builtins.int = ...,
-        kind: global___PushKind.ValueType = ...,
-        codec: global___Codec.ValueType = ...,
-        crc: builtins.int = ...,
-        want_weights: builtins.bool = ...,
-        part: builtins.int = ...,
-        scalars: collections.abc.Iterable[builtins.float] | None = ...,
-        lane: global___LaneAnswer.ValueType = ...,
-        plan: builtins.bytes = ...,
-        absent: builtins.bytes = ...,
-        hold: builtins.bool = ...,
-        norm: builtins.float | None = ...,
-        view: builtins.int = ...,
-        base_version: builtins.int | None = ...,
-        more: builtins.bool = ...,
-        bundled: builtins.bool = ...,
-        position: builtins.bytes = ...,
-        further: collections.abc.Iterable[global___FurtherPush] | None = ...,
-        want_times: builtins.bool = ...,
+        hello: Global___PushHello | None = ...,
+        block: _builtins.int = ...,
+        step: _builtins.int = ...,
+        kind: Global___PushKind.ValueType = ...,
+        codec: Global___Codec.ValueType = ...,
+        crc: _builtins.int = ...,
+        want_weights: _builtins.bool = ...,
+        part: _builtins.int = ...,
+        scalars: _abc.Iterable[_builtins.float] | None = ...,
+        lane: Global___LaneAnswer.ValueType = ...,
+        plan: _builtins.bytes = ...,
+        absent: _builtins.bytes = ...,
+        hold: _builtins.bool = ...,
+        norm: _builtins.float | None = ...,
+        view: _builtins.int = ...,
+        base_version: _builtins.int | None = ...,
+        more: _builtins.bool = ...,
+        bundled: _builtins.bool = ...,
+        position: _builtins.bytes = ...,
+        further: _abc.Iterable[Global___FurtherPush] | None = ...,
+        want_times: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_base_version", b"_base_version", "_norm", b"_norm", "base_version", b"base_version", "hello", b"hello", "norm", b"norm"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_base_version", b"_base_version", "_norm", b"_norm", "absent", b"absent", "base_version", b"base_version", "block", b"block", "bundled", b"bundled", "codec", b"codec", "crc", b"crc", "further", b"further", "hello", b"hello", "hold", b"hold", "kind", b"kind", "lane", b"lane", "more", b"more", "norm", b"norm", "part", b"part", "plan", b"plan", "position", b"position", "scalars", b"scalars", "step", b"step", "view", b"view", "want_times", b"want_times", "want_weights", b"want_weights"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_base_version", b"_base_version"]) -> typing.Literal["base_version"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_norm", b"_norm"]) -> typing.Literal["norm"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_base_version", b"_base_version", "_norm", b"_norm", "base_version", b"base_version", "hello", b"hello", "norm", b"norm"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_base_version", b"_base_version", "_norm", b"_norm", "absent", b"absent", "base_version", b"base_version", "block", b"block", "bundled", b"bundled", "codec", b"codec", "crc", b"crc", "further", b"further", "hello", b"hello", "hold", b"hold", "kind", b"kind", "lane", b"lane", "more", b"more", "norm", b"norm", "part", b"part", "plan", b"plan", "position", b"position", "scalars", b"scalars", "step", b"step", "view", b"view", "want_times", b"want_times", "want_weights", b"want_weights"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__base_version: _TypeAlias = _typing.Literal["base_version"]  # noqa: Y015
+    _WhichOneofArgType__base_version: _TypeAlias = _typing.Literal["_base_version", b"_base_version"]  # noqa: Y015
+    _WhichOneofReturnType__norm: _TypeAlias = _typing.Literal["norm"]  # noqa: Y015
+    _WhichOneofArgType__norm: _TypeAlias = _typing.Literal["_norm", b"_norm"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__base_version) -> _WhichOneofReturnType__base_version | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__norm) -> _WhichOneofReturnType__norm | None: ...
 
-global___PushHeader = PushHeader
+Global___PushHeader: _TypeAlias = PushHeader  # noqa: Y015
 
-@typing.final
-class PushFrame(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PushFrame(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    PAYLOAD_FIELD_NUMBER: builtins.int
-    payload: builtins.bytes
-    @property
-    def header(self) -> global___PushHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    PAYLOAD_FIELD_NUMBER: _builtins.int
+    payload: _builtins.bytes
+    @_builtins.property
+    def header(self) -> Global___PushHeader: ...
     def __init__(
         self,
         *,
-        header: global___PushHeader | None = ...,
-        payload: builtins.bytes = ...,
+        header: Global___PushHeader | None = ...,
+        payload: _builtins.bytes = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header", "payload", b"payload"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "payload", b"payload"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PushFrame = PushFrame
+Global___PushFrame: _TypeAlias = PushFrame  # noqa: Y015
 
-@typing.final
-class FurtherBlock(google.protobuf.message.Message):
+@_typing.final
+class FurtherBlock(_message.Message):
     """A further block of a response to a run. The fields mean the same as in BlockHeader, which describes the first block."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CODEC_FIELD_NUMBER: builtins.int
-    CRC_FIELD_NUMBER: builtins.int
-    NORM_FIELD_NUMBER: builtins.int
-    ABSENT_FIELD_NUMBER: builtins.int
-    DIGEST_FIELD_NUMBER: builtins.int
-    SIZE_FIELD_NUMBER: builtins.int
-    codec: global___Codec.ValueType
-    crc: builtins.int
-    norm: builtins.float
-    absent: builtins.bytes
-    digest: builtins.bytes
-    size: builtins.int
+    CODEC_FIELD_NUMBER: _builtins.int
+    CRC_FIELD_NUMBER: _builtins.int
+    NORM_FIELD_NUMBER: _builtins.int
+    ABSENT_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    codec: Global___Codec.ValueType
+    crc: _builtins.int
+    norm: _builtins.float
+    absent: _builtins.bytes
+    digest: _builtins.bytes
+    size: _builtins.int
     """The length of this block's share of the payload."""
     def __init__(
         self,
         *,
-        codec: global___Codec.ValueType = ...,
-        crc: builtins.int = ...,
-        norm: builtins.float | None = ...,
-        absent: builtins.bytes = ...,
-        digest: builtins.bytes = ...,
-        size: builtins.int = ...,
+        codec: Global___Codec.ValueType = ...,
+        crc: _builtins.int = ...,
+        norm: _builtins.float | None = ...,
+        absent: _builtins.bytes = ...,
+        digest: _builtins.bytes = ...,
+        size: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_norm", b"_norm", "norm", b"norm"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_norm", b"_norm", "absent", b"absent", "codec", b"codec", "crc", b"crc", "digest", b"digest", "norm", b"norm", "size", b"size"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_norm", b"_norm"]) -> typing.Literal["norm"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_norm", b"_norm", "norm", b"norm"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_norm", b"_norm", "absent", b"absent", "codec", b"codec", "crc", b"crc", "digest", b"digest", "norm", b"norm", "size", b"size"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__norm: _TypeAlias = _typing.Literal["norm"]  # noqa: Y015
+    _WhichOneofArgType__norm: _TypeAlias = _typing.Literal["_norm", b"_norm"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__norm) -> _WhichOneofReturnType__norm | None: ...
 
-global___FurtherBlock = FurtherBlock
+Global___FurtherBlock: _TypeAlias = FurtherBlock  # noqa: Y015
 
-@typing.final
-class BlockHeader(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class BlockHeader(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BLOCK_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    STATUS_FIELD_NUMBER: builtins.int
-    CODEC_FIELD_NUMBER: builtins.int
-    CRC_FIELD_NUMBER: builtins.int
-    VIEW_FIELD_NUMBER: builtins.int
-    TERM_FIELD_NUMBER: builtins.int
-    SCALARS_FIELD_NUMBER: builtins.int
-    AGE_MS_FIELD_NUMBER: builtins.int
-    LANE_FIELD_NUMBER: builtins.int
-    NORM_FIELD_NUMBER: builtins.int
-    HOLDS_FIELD_NUMBER: builtins.int
-    RECORDS_FIELD_NUMBER: builtins.int
-    IDENTICAL_FIELD_NUMBER: builtins.int
-    CLOCKS_FIELD_NUMBER: builtins.int
-    BUNDLES_FIELD_NUMBER: builtins.int
-    WARNINGS_FIELD_NUMBER: builtins.int
-    RETURNS_SUMS_FIELD_NUMBER: builtins.int
-    DIVISOR_FIELD_NUMBER: builtins.int
-    ABSENT_FIELD_NUMBER: builtins.int
-    DIGEST_FIELD_NUMBER: builtins.int
-    EDITS_FIELD_NUMBER: builtins.int
-    LEARNING_RATE_FIELD_NUMBER: builtins.int
-    RUNS_FIELD_NUMBER: builtins.int
-    FURTHER_FIELD_NUMBER: builtins.int
-    block: builtins.int
-    step: builtins.int
-    version: builtins.int
-    status: global___BlockStatus.ValueType
-    codec: global___Codec.ValueType
-    crc: builtins.int
-    view: builtins.int
-    term: builtins.int
-    age_ms: builtins.int
+    BLOCK_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    CODEC_FIELD_NUMBER: _builtins.int
+    CRC_FIELD_NUMBER: _builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    SCALARS_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    LANE_FIELD_NUMBER: _builtins.int
+    NORM_FIELD_NUMBER: _builtins.int
+    HOLDS_FIELD_NUMBER: _builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
+    IDENTICAL_FIELD_NUMBER: _builtins.int
+    CLOCKS_FIELD_NUMBER: _builtins.int
+    BUNDLES_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    RETURNS_SUMS_FIELD_NUMBER: _builtins.int
+    DIVISOR_FIELD_NUMBER: _builtins.int
+    ABSENT_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    EDITS_FIELD_NUMBER: _builtins.int
+    LEARNING_RATE_FIELD_NUMBER: _builtins.int
+    RUNS_FIELD_NUMBER: _builtins.int
+    FURTHER_FIELD_NUMBER: _builtins.int
+    block: _builtins.int
+    step: _builtins.int
+    version: _builtins.int
+    status: Global___BlockStatus.ValueType
+    codec: Global___Codec.ValueType
+    crc: _builtins.int
+    view: _builtins.int
+    term: _builtins.int
+    age_ms: _builtins.int
     """In a pull with `linearizable` or `bounded_ms`, the maximum age of the block when it was read. Otherwise 0."""
-    norm: builtins.float
+    norm: _builtins.float
     """In SUMMED, the norm of this block's mean gradient. In APPLIED and DUPLICATE, the norm of the entire mean gradient.
     -1 means that the step is skipped.
     """
-    holds: builtins.bool
+    holds: _builtins.bool
     """In STREAM_OPEN, whether this leader supports `hold` and RELEASE."""
-    records: builtins.bool
+    records: _builtins.bool
     """In a pull of a pinned version, whether the group stores tracked per-rank state for this model."""
-    identical: builtins.bool
+    identical: _builtins.bool
     """In APPLIED, whether several ranks contributed and all their gradients had the same checksum."""
-    bundles: builtins.bool
+    bundles: _builtins.bool
     """In responses to a push stream, whether the leader accepts `bundled`. Only leaders of 0.12.0 do."""
-    returns_sums: builtins.bool
+    returns_sums: _builtins.bool
     """In STREAM_OPEN, whether this leader supports `want_sums`. The remaining fields are for streams that set
     `want_sums`.
     """
-    divisor: builtins.int
+    divisor: _builtins.int
     """In SUMMED, the number by which the sum is divided to get the mean."""
-    absent: builtins.bytes
+    absent: _builtins.bytes
     """In SUMMED, a little-endian bit mask. Bit n is set if no rank had a value for the block's n-th tensor."""
-    digest: builtins.bytes
+    digest: _builtins.bytes
     """In APPLIED and DUPLICATE, the digest of the block's weights and optimizer state at `version`."""
-    edits: builtins.int
+    edits: _builtins.int
     """In a lookup, the number of EditRows commands that the rows may include. Pass it as `min_edits` to never go back."""
-    learning_rate: builtins.float
+    learning_rate: _builtins.float
     """In APPLIED, the learning rate that SetLearningRate assigned to the step."""
-    runs: builtins.bool
+    runs: _builtins.bool
     """In STREAM_OPEN, whether this leader accepts `PushHeader.further`."""
-    @property
-    def scalars(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
+    @_builtins.property
+    def scalars(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """The block's optimizer scalars, in a pull of a pinned version. In SUMMED for table rows, numbers whose exact sum is
         the squared norm. In TIMES, the stream's steps since the last TIMES, except for its first step, and the seconds that
         they spent waiting for other ranks and committing.
         """
 
-    @property
-    def lane(self) -> global___LaneOffer:
+    @_builtins.property
+    def lane(self) -> Global___LaneOffer:
         """The first reply to a hello or pull with `lane`, if the server offers one. No other field is set."""
 
-    @property
-    def clocks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def clocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """In ASP and SSP modes, the number of pushes from each rank that this version of the block includes."""
 
-    @property
-    def warnings(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """In APPLIED for embedding tables, warnings that the worker should log, such as that a table is full."""
 
-    @property
-    def further(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___FurtherBlock]:
+    @_builtins.property
+    def further(self) -> _containers.RepeatedCompositeFieldContainer[Global___FurtherBlock]:
         """In a response to a run, the blocks after the first. They have the same status, version and clocks."""
 
     def __init__(
         self,
         *,
-        block: builtins.int = ...,
-        step: builtins.int = ...,
-        version: builtins.int = ...,
-        status: global___BlockStatus.ValueType = ...,
-        codec: global___Codec.ValueType = ...,
-        crc: builtins.int = ...,
-        view: builtins.int = ...,
-        term: builtins.int = ...,
-        scalars: collections.abc.Iterable[builtins.float] | None = ...,
-        age_ms: builtins.int = ...,
-        lane: global___LaneOffer | None = ...,
-        norm: builtins.float | None = ...,
-        holds: builtins.bool = ...,
-        records: builtins.bool = ...,
-        identical: builtins.bool = ...,
-        clocks: collections.abc.Iterable[builtins.int] | None = ...,
-        bundles: builtins.bool = ...,
-        warnings: collections.abc.Iterable[builtins.str] | None = ...,
-        returns_sums: builtins.bool = ...,
-        divisor: builtins.int = ...,
-        absent: builtins.bytes = ...,
-        digest: builtins.bytes = ...,
-        edits: builtins.int = ...,
-        learning_rate: builtins.float | None = ...,
-        runs: builtins.bool = ...,
-        further: collections.abc.Iterable[global___FurtherBlock] | None = ...,
+        block: _builtins.int = ...,
+        step: _builtins.int = ...,
+        version: _builtins.int = ...,
+        status: Global___BlockStatus.ValueType = ...,
+        codec: Global___Codec.ValueType = ...,
+        crc: _builtins.int = ...,
+        view: _builtins.int = ...,
+        term: _builtins.int = ...,
+        scalars: _abc.Iterable[_builtins.float] | None = ...,
+        age_ms: _builtins.int = ...,
+        lane: Global___LaneOffer | None = ...,
+        norm: _builtins.float | None = ...,
+        holds: _builtins.bool = ...,
+        records: _builtins.bool = ...,
+        identical: _builtins.bool = ...,
+        clocks: _abc.Iterable[_builtins.int] | None = ...,
+        bundles: _builtins.bool = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+        returns_sums: _builtins.bool = ...,
+        divisor: _builtins.int = ...,
+        absent: _builtins.bytes = ...,
+        digest: _builtins.bytes = ...,
+        edits: _builtins.int = ...,
+        learning_rate: _builtins.float | None = ...,
+        runs: _builtins.bool = ...,
+        further: _abc.Iterable[Global___FurtherBlock] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_learning_rate", b"_learning_rate", "_norm", b"_norm", "lane", b"lane", "learning_rate", b"learning_rate", "norm", b"norm"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_learning_rate", b"_learning_rate", "_norm", b"_norm", "absent", b"absent", "age_ms", b"age_ms", "block", b"block", "bundles", b"bundles", "clocks", b"clocks", "codec", b"codec", "crc", b"crc", "digest", b"digest", "divisor", b"divisor", "edits", b"edits", "further", b"further", "holds", b"holds", "identical", b"identical", "lane", b"lane", "learning_rate", b"learning_rate", "norm", b"norm", "records", b"records", "returns_sums", b"returns_sums", "runs", b"runs", "scalars", b"scalars", "status", b"status", "step", b"step", "term", b"term", "version", b"version", "view", b"view", "warnings", b"warnings"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_learning_rate", b"_learning_rate"]) -> typing.Literal["learning_rate"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_norm", b"_norm"]) -> typing.Literal["norm"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_learning_rate", b"_learning_rate", "_norm", b"_norm", "lane", b"lane", "learning_rate", b"learning_rate", "norm", b"norm"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_learning_rate", b"_learning_rate", "_norm", b"_norm", "absent", b"absent", "age_ms", b"age_ms", "block", b"block", "bundles", b"bundles", "clocks", b"clocks", "codec", b"codec", "crc", b"crc", "digest", b"digest", "divisor", b"divisor", "edits", b"edits", "further", b"further", "holds", b"holds", "identical", b"identical", "lane", b"lane", "learning_rate", b"learning_rate", "norm", b"norm", "records", b"records", "returns_sums", b"returns_sums", "runs", b"runs", "scalars", b"scalars", "status", b"status", "step", b"step", "term", b"term", "version", b"version", "view", b"view", "warnings", b"warnings"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__learning_rate: _TypeAlias = _typing.Literal["learning_rate"]  # noqa: Y015
+    _WhichOneofArgType__learning_rate: _TypeAlias = _typing.Literal["_learning_rate", b"_learning_rate"]  # noqa: Y015
+    _WhichOneofReturnType__norm: _TypeAlias = _typing.Literal["norm"]  # noqa: Y015
+    _WhichOneofArgType__norm: _TypeAlias = _typing.Literal["_norm", b"_norm"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__learning_rate) -> _WhichOneofReturnType__learning_rate | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__norm) -> _WhichOneofReturnType__norm | None: ...
 
-global___BlockHeader = BlockHeader
+Global___BlockHeader: _TypeAlias = BlockHeader  # noqa: Y015
 
-@typing.final
-class BlockFrame(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class BlockFrame(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    PAYLOAD_FIELD_NUMBER: builtins.int
-    payload: builtins.bytes
-    @property
-    def header(self) -> global___BlockHeader: ...
+    HEADER_FIELD_NUMBER: _builtins.int
+    PAYLOAD_FIELD_NUMBER: _builtins.int
+    payload: _builtins.bytes
+    @_builtins.property
+    def header(self) -> Global___BlockHeader: ...
     def __init__(
         self,
         *,
-        header: global___BlockHeader | None = ...,
-        payload: builtins.bytes = ...,
+        header: Global___BlockHeader | None = ...,
+        payload: _builtins.bytes = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["header", b"header"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["header", b"header", "payload", b"payload"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "payload", b"payload"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___BlockFrame = BlockFrame
+Global___BlockFrame: _TypeAlias = BlockFrame  # noqa: Y015
 
-@typing.final
-class LookupRequest(google.protobuf.message.Message):
+@_typing.final
+class LookupRequest(_message.Message):
     """Reads rows from one group's part of the embedding tables. The concatenated response payloads are the float32 rows of
     all keys in order, all from one version. Fields without a comment are as in PullRequest.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    GROUP_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    PLACEMENT_EPOCH_FIELD_NUMBER: builtins.int
-    BLOCK_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    MIN_VERSION_FIELD_NUMBER: builtins.int
-    LINEARIZABLE_FIELD_NUMBER: builtins.int
-    BOUNDED_MS_FIELD_NUMBER: builtins.int
-    KEYS_FIELD_NUMBER: builtins.int
-    PAGE_FIELD_NUMBER: builtins.int
-    LANE_FIELD_NUMBER: builtins.int
-    LANE_KEY_FIELD_NUMBER: builtins.int
-    MIN_CLOCKS_FIELD_NUMBER: builtins.int
-    PIN_FIELD_NUMBER: builtins.int
-    MIN_EDITS_FIELD_NUMBER: builtins.int
-    UNCONFIRMED_FIELD_NUMBER: builtins.int
-    cluster: builtins.bytes
-    group: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    placement_epoch: builtins.int
-    block: builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    PLACEMENT_EPOCH_FIELD_NUMBER: _builtins.int
+    BLOCK_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    MIN_VERSION_FIELD_NUMBER: _builtins.int
+    LINEARIZABLE_FIELD_NUMBER: _builtins.int
+    BOUNDED_MS_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    PAGE_FIELD_NUMBER: _builtins.int
+    LANE_FIELD_NUMBER: _builtins.int
+    LANE_KEY_FIELD_NUMBER: _builtins.int
+    MIN_CLOCKS_FIELD_NUMBER: _builtins.int
+    PIN_FIELD_NUMBER: _builtins.int
+    MIN_EDITS_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.bytes
+    group: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    placement_epoch: _builtins.int
+    block: _builtins.int
     """Identifies the part: the model's number of blocks plus the position of the shard."""
-    version: builtins.int
-    min_version: builtins.int
-    linearizable: builtins.bool
-    bounded_ms: builtins.int
-    keys: builtins.bytes
+    version: _builtins.int
+    min_version: _builtins.int
+    linearizable: _builtins.bool
+    bounded_ms: _builtins.int
+    keys: _builtins.bytes
     """One u64 key count per table, followed by each table's u64 key hashes in ascending order. All are little-endian."""
-    lane: builtins.int
-    lane_key: builtins.bytes
-    pin: builtins.int
-    min_edits: builtins.int
+    lane: _builtins.int
+    lane_key: _builtins.bytes
+    pin: _builtins.int
+    min_edits: _builtins.int
     """A replica that has applied fewer EditRows commands rejects the lookup."""
-    unconfirmed: builtins.bool
+    unconfirmed: _builtins.bool
     """As in PullRequest."""
-    @property
-    def page(self) -> global___PageRequest:
+    @_builtins.property
+    def page(self) -> Global___PageRequest:
         """Requests one page of stored rows instead of `keys`. This needs a pinned version."""
 
-    @property
-    def min_clocks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def min_clocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """This field and `pin` are as in PullRequest."""
 
     def __init__(
         self,
         *,
-        cluster: builtins.bytes = ...,
-        group: builtins.int = ...,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        placement_epoch: builtins.int = ...,
-        block: builtins.int = ...,
-        version: builtins.int = ...,
-        min_version: builtins.int = ...,
-        linearizable: builtins.bool = ...,
-        bounded_ms: builtins.int = ...,
-        keys: builtins.bytes = ...,
-        page: global___PageRequest | None = ...,
-        lane: builtins.int = ...,
-        lane_key: builtins.bytes = ...,
-        min_clocks: collections.abc.Iterable[builtins.int] | None = ...,
-        pin: builtins.int = ...,
-        min_edits: builtins.int = ...,
-        unconfirmed: builtins.bool = ...,
+        cluster: _builtins.bytes = ...,
+        group: _builtins.int = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        placement_epoch: _builtins.int = ...,
+        block: _builtins.int = ...,
+        version: _builtins.int = ...,
+        min_version: _builtins.int = ...,
+        linearizable: _builtins.bool = ...,
+        bounded_ms: _builtins.int = ...,
+        keys: _builtins.bytes = ...,
+        page: Global___PageRequest | None = ...,
+        lane: _builtins.int = ...,
+        lane_key: _builtins.bytes = ...,
+        min_clocks: _abc.Iterable[_builtins.int] | None = ...,
+        pin: _builtins.int = ...,
+        min_edits: _builtins.int = ...,
+        unconfirmed: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["min_version", b"min_version", "page", b"page", "version", b"version", "want", b"want"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["block", b"block", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "generation", b"generation", "group", b"group", "keys", b"keys", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_edits", b"min_edits", "min_version", b"min_version", "model", b"model", "page", b"page", "pin", b"pin", "placement_epoch", b"placement_epoch", "unconfirmed", b"unconfirmed", "version", b"version", "want", b"want"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["want", b"want"]) -> typing.Literal["version", "min_version"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["min_version", b"min_version", "page", b"page", "version", b"version", "want", b"want"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block", b"block", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "generation", b"generation", "group", b"group", "keys", b"keys", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_edits", b"min_edits", "min_version", b"min_version", "model", b"model", "page", b"page", "pin", b"pin", "placement_epoch", b"placement_epoch", "unconfirmed", b"unconfirmed", "version", b"version", "want", b"want"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_want: _TypeAlias = _typing.Literal["version", "min_version"]  # noqa: Y015
+    _WhichOneofArgType_want: _TypeAlias = _typing.Literal["want", b"want"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_want) -> _WhichOneofReturnType_want | None: ...
 
-global___LookupRequest = LookupRequest
+Global___LookupRequest: _TypeAlias = LookupRequest  # noqa: Y015
 
-@typing.final
-class PreparedFrame(google.protobuf.message.Message):
+@_typing.final
+class PreparedFrame(_message.Message):
     """The client's first frame has `prepare`. If the server's first frame has `lane`, all lookups use that data connection.
     Otherwise, each further frame has one `message` in the format of wire/prepared.py.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PREPARE_FIELD_NUMBER: builtins.int
-    LANE_FIELD_NUMBER: builtins.int
-    MESSAGE_FIELD_NUMBER: builtins.int
-    message: builtins.bytes
-    @property
-    def prepare(self) -> global___PreparedModel: ...
-    @property
-    def lane(self) -> global___LaneOffer: ...
+    PREPARE_FIELD_NUMBER: _builtins.int
+    LANE_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    message: _builtins.bytes
+    @_builtins.property
+    def prepare(self) -> Global___PreparedModel: ...
+    @_builtins.property
+    def lane(self) -> Global___LaneOffer: ...
     def __init__(
         self,
         *,
-        prepare: global___PreparedModel | None = ...,
-        lane: global___LaneOffer | None = ...,
-        message: builtins.bytes = ...,
+        prepare: Global___PreparedModel | None = ...,
+        lane: Global___LaneOffer | None = ...,
+        message: _builtins.bytes = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["lane", b"lane", "prepare", b"prepare"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["lane", b"lane", "message", b"message", "prepare", b"prepare"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["lane", b"lane", "prepare", b"prepare"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lane", b"lane", "message", b"message", "prepare", b"prepare"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PreparedFrame = PreparedFrame
+Global___PreparedFrame: _TypeAlias = PreparedFrame  # noqa: Y015
 
-@typing.final
-class PreparedModel(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PreparedModel(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    PLACEMENT_EPOCH_FIELD_NUMBER: builtins.int
-    GROUPS_FIELD_NUMBER: builtins.int
-    BLOCKS_FIELD_NUMBER: builtins.int
-    LANE_FIELD_NUMBER: builtins.int
-    cluster: builtins.bytes
-    model: builtins.int
-    generation: builtins.int
-    placement_epoch: builtins.int
-    blocks: builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    PLACEMENT_EPOCH_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    BLOCKS_FIELD_NUMBER: _builtins.int
+    LANE_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.bytes
+    model: _builtins.int
+    generation: _builtins.int
+    placement_epoch: _builtins.int
+    blocks: _builtins.int
     """The model's number of dense blocks."""
-    lane: builtins.int
+    lane: _builtins.int
     """As in PullRequest."""
-    @property
-    def groups(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The group of each part of the tables."""
 
     def __init__(
         self,
         *,
-        cluster: builtins.bytes = ...,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        placement_epoch: builtins.int = ...,
-        groups: collections.abc.Iterable[builtins.int] | None = ...,
-        blocks: builtins.int = ...,
-        lane: builtins.int = ...,
+        cluster: _builtins.bytes = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        placement_epoch: _builtins.int = ...,
+        groups: _abc.Iterable[_builtins.int] | None = ...,
+        blocks: _builtins.int = ...,
+        lane: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "cluster", b"cluster", "generation", b"generation", "groups", b"groups", "lane", b"lane", "model", b"model", "placement_epoch", b"placement_epoch"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "cluster", b"cluster", "generation", b"generation", "groups", b"groups", "lane", b"lane", "model", b"model", "placement_epoch", b"placement_epoch"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PreparedModel = PreparedModel
+Global___PreparedModel: _TypeAlias = PreparedModel  # noqa: Y015
 
-@typing.final
-class PageRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PageRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TABLE_FIELD_NUMBER: builtins.int
-    START_FIELD_NUMBER: builtins.int
-    SINCE_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    table: builtins.int
+    TABLE_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    SINCE_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    table: _builtins.int
     """The table's position in the model's spec."""
-    start: builtins.int
+    start: _builtins.int
     """The lowest key hash to return."""
-    since: builtins.int
+    since: _builtins.int
     """Returns only the rows and evictions from this step onwards."""
-    state: builtins.bool
+    state: _builtins.bool
     """Also returns the optimizer state and admission counts."""
     def __init__(
         self,
         *,
-        table: builtins.int = ...,
-        start: builtins.int = ...,
-        since: builtins.int | None = ...,
-        state: builtins.bool = ...,
+        table: _builtins.int = ...,
+        start: _builtins.int = ...,
+        since: _builtins.int | None = ...,
+        state: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_since", b"_since", "since", b"since"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_since", b"_since", "since", b"since", "start", b"start", "state", b"state", "table", b"table"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_since", b"_since"]) -> typing.Literal["since"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_since", b"_since", "since", b"since"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_since", b"_since", "since", b"since", "start", b"start", "state", b"state", "table", b"table"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__since: _TypeAlias = _typing.Literal["since"]  # noqa: Y015
+    _WhichOneofArgType__since: _TypeAlias = _typing.Literal["_since", b"_since"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__since) -> _WhichOneofReturnType__since | None: ...
 
-global___PageRequest = PageRequest
+Global___PageRequest: _TypeAlias = PageRequest  # noqa: Y015
 
-@typing.final
-class LoadRowsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LoadRowsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    GROUP_FIELD_NUMBER: builtins.int
-    LOAD_FIELD_NUMBER: builtins.int
-    cluster: builtins.bytes
-    group: builtins.int
-    @property
-    def load(self) -> global___LoadRows: ...
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    LOAD_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.bytes
+    group: _builtins.int
+    @_builtins.property
+    def load(self) -> Global___LoadRows: ...
     def __init__(
         self,
         *,
-        cluster: builtins.bytes = ...,
-        group: builtins.int = ...,
-        load: global___LoadRows | None = ...,
+        cluster: _builtins.bytes = ...,
+        group: _builtins.int = ...,
+        load: Global___LoadRows | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["load", b"load"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "group", b"group", "load", b"load"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["load", b"load"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "group", b"group", "load", b"load"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LoadRowsRequest = LoadRowsRequest
+Global___LoadRowsRequest: _TypeAlias = LoadRowsRequest  # noqa: Y015
 
-@typing.final
-class LoadRowsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LoadRowsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LoadRowsResponse = LoadRowsResponse
+Global___LoadRowsResponse: _TypeAlias = LoadRowsResponse  # noqa: Y015
 
-@typing.final
-class EditRowsRequest(google.protobuf.message.Message):
+@_typing.final
+class EditRowsRequest(_message.Message):
     """An edit without a page changes nothing. `edits` is the number of edits that the group has applied to the model.
     With `fence`, such a request logs FenceEdits for the edit's model, provided that every node supports that command.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    GROUP_FIELD_NUMBER: builtins.int
-    EDIT_FIELD_NUMBER: builtins.int
-    FENCE_FIELD_NUMBER: builtins.int
-    cluster: builtins.bytes
-    group: builtins.int
-    fence: builtins.bool
-    @property
-    def edit(self) -> global___EditRows: ...
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    EDIT_FIELD_NUMBER: _builtins.int
+    FENCE_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.bytes
+    group: _builtins.int
+    fence: _builtins.bool
+    @_builtins.property
+    def edit(self) -> Global___EditRows: ...
     def __init__(
         self,
         *,
-        cluster: builtins.bytes = ...,
-        group: builtins.int = ...,
-        edit: global___EditRows | None = ...,
-        fence: builtins.bool = ...,
+        cluster: _builtins.bytes = ...,
+        group: _builtins.int = ...,
+        edit: Global___EditRows | None = ...,
+        fence: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["edit", b"edit"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "edit", b"edit", "fence", b"fence", "group", b"group"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["edit", b"edit"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "edit", b"edit", "fence", b"fence", "group", b"group"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___EditRowsRequest = EditRowsRequest
+Global___EditRowsRequest: _TypeAlias = EditRowsRequest  # noqa: Y015
 
-@typing.final
-class EditRowsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class EditRowsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    EDITS_FIELD_NUMBER: builtins.int
-    edits: builtins.int
+    EDITS_FIELD_NUMBER: _builtins.int
+    edits: _builtins.int
     def __init__(
         self,
         *,
-        edits: builtins.int = ...,
+        edits: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["edits", b"edits"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["edits", b"edits"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___EditRowsResponse = EditRowsResponse
+Global___EditRowsResponse: _TypeAlias = EditRowsResponse  # noqa: Y015
 
-@typing.final
-class FindRowsRequest(google.protobuf.message.Message):
+@_typing.final
+class FindRowsRequest(_message.Message):
     """`hashes` holds little-endian u64 key hashes of the table at position `table`. `stored` has a byte, 0 or 1, for each."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    GROUP_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    TABLE_FIELD_NUMBER: builtins.int
-    HASHES_FIELD_NUMBER: builtins.int
-    cluster: builtins.bytes
-    group: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    table: builtins.int
-    hashes: builtins.bytes
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    TABLE_FIELD_NUMBER: _builtins.int
+    HASHES_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.bytes
+    group: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    table: _builtins.int
+    hashes: _builtins.bytes
     def __init__(
         self,
         *,
-        cluster: builtins.bytes = ...,
-        group: builtins.int = ...,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        table: builtins.int = ...,
-        hashes: builtins.bytes = ...,
+        cluster: _builtins.bytes = ...,
+        group: _builtins.int = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        table: _builtins.int = ...,
+        hashes: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "generation", b"generation", "group", b"group", "hashes", b"hashes", "model", b"model", "table", b"table"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "generation", b"generation", "group", b"group", "hashes", b"hashes", "model", b"model", "table", b"table"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___FindRowsRequest = FindRowsRequest
+Global___FindRowsRequest: _TypeAlias = FindRowsRequest  # noqa: Y015
 
-@typing.final
-class FindRowsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class FindRowsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    EDITS_FIELD_NUMBER: builtins.int
-    STORED_FIELD_NUMBER: builtins.int
-    FENCES_FIELD_NUMBER: builtins.int
-    edits: builtins.int
-    stored: builtins.bytes
-    fences: builtins.int
+    EDITS_FIELD_NUMBER: _builtins.int
+    STORED_FIELD_NUMBER: _builtins.int
+    FENCES_FIELD_NUMBER: _builtins.int
+    edits: _builtins.int
+    stored: _builtins.bytes
+    fences: _builtins.int
     def __init__(
         self,
         *,
-        edits: builtins.int = ...,
-        stored: builtins.bytes = ...,
-        fences: builtins.int = ...,
+        edits: _builtins.int = ...,
+        stored: _builtins.bytes = ...,
+        fences: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["edits", b"edits", "fences", b"fences", "stored", b"stored"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["edits", b"edits", "fences", b"fences", "stored", b"stored"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___FindRowsResponse = FindRowsResponse
+Global___FindRowsResponse: _TypeAlias = FindRowsResponse  # noqa: Y015
 
-@typing.final
-class PullRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PullRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    GROUP_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    PLACEMENT_EPOCH_FIELD_NUMBER: builtins.int
-    BLOCKS_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    MIN_VERSION_FIELD_NUMBER: builtins.int
-    LINEARIZABLE_FIELD_NUMBER: builtins.int
-    BOUNDED_MS_FIELD_NUMBER: builtins.int
-    IF_NEWER_THAN_FIELD_NUMBER: builtins.int
-    CODEC_FIELD_NUMBER: builtins.int
-    PART_FIELD_NUMBER: builtins.int
-    PATIENT_FIELD_NUMBER: builtins.int
-    LANE_FIELD_NUMBER: builtins.int
-    CURRENT_FIELD_NUMBER: builtins.int
-    LANE_KEY_FIELD_NUMBER: builtins.int
-    MIN_CLOCKS_FIELD_NUMBER: builtins.int
-    PIN_FIELD_NUMBER: builtins.int
-    UNCONFIRMED_FIELD_NUMBER: builtins.int
-    cluster: builtins.bytes
-    group: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    placement_epoch: builtins.int
-    version: builtins.int
-    min_version: builtins.int
-    linearizable: builtins.bool
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    PLACEMENT_EPOCH_FIELD_NUMBER: _builtins.int
+    BLOCKS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    MIN_VERSION_FIELD_NUMBER: _builtins.int
+    LINEARIZABLE_FIELD_NUMBER: _builtins.int
+    BOUNDED_MS_FIELD_NUMBER: _builtins.int
+    IF_NEWER_THAN_FIELD_NUMBER: _builtins.int
+    CODEC_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
+    PATIENT_FIELD_NUMBER: _builtins.int
+    LANE_FIELD_NUMBER: _builtins.int
+    CURRENT_FIELD_NUMBER: _builtins.int
+    LANE_KEY_FIELD_NUMBER: _builtins.int
+    MIN_CLOCKS_FIELD_NUMBER: _builtins.int
+    PIN_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.bytes
+    group: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    placement_epoch: _builtins.int
+    version: _builtins.int
+    min_version: _builtins.int
+    linearizable: _builtins.bool
     """The next two fields set the consistency of a pull with min_version. Set at most one, and neither with `version`,
     whose value is the same on every replica. A replica rejects the pull if no leader can confirm it with a quorum
     (UNCONFIRMED, status UNAVAILABLE).
     The result includes every update acknowledged before this call.
     """
-    bounded_ms: builtins.int
+    bounded_ms: _builtins.int
     """The result includes every update acknowledged at least this long ago. At most one day. 0 means no limit."""
-    if_newer_than: builtins.int
+    if_newer_than: _builtins.int
     """Returns weights only for blocks above this version. Other blocks get NOT_NEWER with their version and no payload.
     Cannot be combined with `version`.
     """
-    codec: global___Codec.ValueType
+    codec: Global___Codec.ValueType
     """The encoding of the returned weights."""
-    part: builtins.int
+    part: _builtins.int
     """0 for the weights, or n for the optimizer's n-th array of a pinned version."""
-    patient: builtins.bool
+    patient: _builtins.bool
     """Makes this a low-priority pull. While it waits behind other pulls, the client receives only WAIT frames."""
-    lane: builtins.int
+    lane: _builtins.int
     """The newest data connection (lane) version that the client supports, or 0 for none. If the first reply is a
     LaneOffer, all blocks are sent on the lane, followed by a frame without a header. This call still reports the final
     status. A client that cannot connect to the lane repeats the pull.
     """
-    current: builtins.bool
+    current: _builtins.bool
     """Allows reading the optimizer state (`part` and `scalars`) of a `version` that is not pinned. The next update
     overwrites that state, so verify the result against the digest in an acknowledgment.
     """
-    lane_key: builtins.bytes
+    lane_key: _builtins.bytes
     """The key of a lane that an earlier pull left open. The server may offer that lane again."""
-    pin: builtins.int
-    unconfirmed: builtins.bool
+    pin: _builtins.int
+    unconfirmed: _builtins.bool
     """The reader wanted a confirmation, but no replica could give one. The server counts such reads, and reports in
     `age_ms` when its state was last confirmed, or 0 if it does not know.
     """
-    @property
-    def blocks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def blocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Sorted block numbers without duplicates. An empty list selects all of the model's blocks in this group."""
 
-    @property
-    def min_clocks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def min_clocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The next two fields are for ASP and SSP, and need min_version. `min_clocks` waits until the block contains that
         many pushes from each rank. `pin` reads the state that the pin with this number retains.
         """
@@ -3233,3196 +3570,3621 @@ class PullRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        cluster: builtins.bytes = ...,
-        group: builtins.int = ...,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        placement_epoch: builtins.int = ...,
-        blocks: collections.abc.Iterable[builtins.int] | None = ...,
-        version: builtins.int = ...,
-        min_version: builtins.int = ...,
-        linearizable: builtins.bool = ...,
-        bounded_ms: builtins.int = ...,
-        if_newer_than: builtins.int | None = ...,
-        codec: global___Codec.ValueType = ...,
-        part: builtins.int = ...,
-        patient: builtins.bool = ...,
-        lane: builtins.int = ...,
-        current: builtins.bool = ...,
-        lane_key: builtins.bytes = ...,
-        min_clocks: collections.abc.Iterable[builtins.int] | None = ...,
-        pin: builtins.int = ...,
-        unconfirmed: builtins.bool = ...,
+        cluster: _builtins.bytes = ...,
+        group: _builtins.int = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        placement_epoch: _builtins.int = ...,
+        blocks: _abc.Iterable[_builtins.int] | None = ...,
+        version: _builtins.int = ...,
+        min_version: _builtins.int = ...,
+        linearizable: _builtins.bool = ...,
+        bounded_ms: _builtins.int = ...,
+        if_newer_than: _builtins.int | None = ...,
+        codec: Global___Codec.ValueType = ...,
+        part: _builtins.int = ...,
+        patient: _builtins.bool = ...,
+        lane: _builtins.int = ...,
+        current: _builtins.bool = ...,
+        lane_key: _builtins.bytes = ...,
+        min_clocks: _abc.Iterable[_builtins.int] | None = ...,
+        pin: _builtins.int = ...,
+        unconfirmed: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_if_newer_than", b"_if_newer_than", "if_newer_than", b"if_newer_than", "min_version", b"min_version", "version", b"version", "want", b"want"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_if_newer_than", b"_if_newer_than", "blocks", b"blocks", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "codec", b"codec", "current", b"current", "generation", b"generation", "group", b"group", "if_newer_than", b"if_newer_than", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_version", b"min_version", "model", b"model", "part", b"part", "patient", b"patient", "pin", b"pin", "placement_epoch", b"placement_epoch", "unconfirmed", b"unconfirmed", "version", b"version", "want", b"want"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_if_newer_than", b"_if_newer_than"]) -> typing.Literal["if_newer_than"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["want", b"want"]) -> typing.Literal["version", "min_version"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_if_newer_than", b"_if_newer_than", "if_newer_than", b"if_newer_than", "min_version", b"min_version", "version", b"version", "want", b"want"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_if_newer_than", b"_if_newer_than", "blocks", b"blocks", "bounded_ms", b"bounded_ms", "cluster", b"cluster", "codec", b"codec", "current", b"current", "generation", b"generation", "group", b"group", "if_newer_than", b"if_newer_than", "lane", b"lane", "lane_key", b"lane_key", "linearizable", b"linearizable", "min_clocks", b"min_clocks", "min_version", b"min_version", "model", b"model", "part", b"part", "patient", b"patient", "pin", b"pin", "placement_epoch", b"placement_epoch", "unconfirmed", b"unconfirmed", "version", b"version", "want", b"want"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__if_newer_than: _TypeAlias = _typing.Literal["if_newer_than"]  # noqa: Y015
+    _WhichOneofArgType__if_newer_than: _TypeAlias = _typing.Literal["_if_newer_than", b"_if_newer_than"]  # noqa: Y015
+    _WhichOneofReturnType_want: _TypeAlias = _typing.Literal["version", "min_version"]  # noqa: Y015
+    _WhichOneofArgType_want: _TypeAlias = _typing.Literal["want", b"want"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__if_newer_than) -> _WhichOneofReturnType__if_newer_than | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_want) -> _WhichOneofReturnType_want | None: ...
 
-global___PullRequest = PullRequest
+Global___PullRequest: _TypeAlias = PullRequest  # noqa: Y015
 
-@typing.final
-class AddGathered(google.protobuf.message.Message):
+@_typing.final
+class AddGathered(_message.Message):
     """---- small per-rank values
     `position` is the number of steps that the rank had pushed at the time of the call. The leader sets the bit mask
     `absent`. Bit r means that rank r resumed from a later step after a restart, and will send no value. `absent` covers
     ranks 0 to 63, and `absent_above` continues the mask in little-endian order.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    RANK_FIELD_NUMBER: builtins.int
-    LEASE_EPOCH_FIELD_NUMBER: builtins.int
-    POSITION_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    ABSENT_FIELD_NUMBER: builtins.int
-    ABSENT_ABOVE_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    rank: builtins.int
-    lease_epoch: builtins.int
-    position: builtins.int
-    key: builtins.str
-    value: builtins.bytes
-    absent: builtins.int
-    absent_above: builtins.bytes
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
+    LEASE_EPOCH_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    ABSENT_FIELD_NUMBER: _builtins.int
+    ABSENT_ABOVE_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    rank: _builtins.int
+    lease_epoch: _builtins.int
+    position: _builtins.int
+    key: _builtins.str
+    value: _builtins.bytes
+    absent: _builtins.int
+    absent_above: _builtins.bytes
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        rank: builtins.int = ...,
-        lease_epoch: builtins.int = ...,
-        position: builtins.int = ...,
-        key: builtins.str = ...,
-        value: builtins.bytes = ...,
-        absent: builtins.int = ...,
-        absent_above: builtins.bytes = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        rank: _builtins.int = ...,
+        lease_epoch: _builtins.int = ...,
+        position: _builtins.int = ...,
+        key: _builtins.str = ...,
+        value: _builtins.bytes = ...,
+        absent: _builtins.int = ...,
+        absent_above: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["absent", b"absent", "absent_above", b"absent_above", "generation", b"generation", "key", b"key", "lease_epoch", b"lease_epoch", "model", b"model", "position", b"position", "rank", b"rank", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "absent_above", b"absent_above", "generation", b"generation", "key", b"key", "lease_epoch", b"lease_epoch", "model", b"model", "position", b"position", "rank", b"rank", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AddGathered = AddGathered
+Global___AddGathered: _TypeAlias = AddGathered  # noqa: Y015
 
-@typing.final
-class GatherRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GatherRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    GROUP_FIELD_NUMBER: builtins.int
-    ADD_FIELD_NUMBER: builtins.int
-    WAIT_MS_FIELD_NUMBER: builtins.int
-    cluster: builtins.bytes
-    group: builtins.int
-    wait_ms: builtins.int
-    @property
-    def add(self) -> global___AddGathered: ...
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    ADD_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.bytes
+    group: _builtins.int
+    wait_ms: _builtins.int
+    @_builtins.property
+    def add(self) -> Global___AddGathered: ...
     def __init__(
         self,
         *,
-        cluster: builtins.bytes = ...,
-        group: builtins.int = ...,
-        add: global___AddGathered | None = ...,
-        wait_ms: builtins.int = ...,
+        cluster: _builtins.bytes = ...,
+        group: _builtins.int = ...,
+        add: Global___AddGathered | None = ...,
+        wait_ms: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["add", b"add"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["add", b"add", "cluster", b"cluster", "group", b"group", "wait_ms", b"wait_ms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "cluster", b"cluster", "group", b"group", "wait_ms", b"wait_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GatherRequest = GatherRequest
+Global___GatherRequest: _TypeAlias = GatherRequest  # noqa: Y015
 
-@typing.final
-class Gathered(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Gathered(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    POSITION_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    RANKS_FIELD_NUMBER: builtins.int
-    VALUES_FIELD_NUMBER: builtins.int
-    COMPLETE_FIELD_NUMBER: builtins.int
-    position: builtins.int
-    key: builtins.str
-    complete: builtins.bool
-    @property
-    def ranks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
-    @property
-    def values(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]: ...
+    POSITION_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    RANKS_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    COMPLETE_FIELD_NUMBER: _builtins.int
+    position: _builtins.int
+    key: _builtins.str
+    complete: _builtins.bool
+    @_builtins.property
+    def ranks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
         self,
         *,
-        position: builtins.int = ...,
-        key: builtins.str = ...,
-        ranks: collections.abc.Iterable[builtins.int] | None = ...,
-        values: collections.abc.Iterable[builtins.bytes] | None = ...,
-        complete: builtins.bool = ...,
+        position: _builtins.int = ...,
+        key: _builtins.str = ...,
+        ranks: _abc.Iterable[_builtins.int] | None = ...,
+        values: _abc.Iterable[_builtins.bytes] | None = ...,
+        complete: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["complete", b"complete", "key", b"key", "position", b"position", "ranks", b"ranks", "values", b"values"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["complete", b"complete", "key", b"key", "position", b"position", "ranks", b"ranks", "values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Gathered = Gathered
+Global___Gathered: _TypeAlias = Gathered  # noqa: Y015
 
-@typing.final
-class GatherResponse(google.protobuf.message.Message):
+@_typing.final
+class GatherResponse(_message.Message):
     """`gathered` is set once the gather is complete."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GATHERED_FIELD_NUMBER: builtins.int
-    MISSING_FIELD_NUMBER: builtins.int
-    @property
-    def gathered(self) -> global___Gathered: ...
-    @property
-    def missing(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    GATHERED_FIELD_NUMBER: _builtins.int
+    MISSING_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def gathered(self) -> Global___Gathered: ...
+    @_builtins.property
+    def missing(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
-        gathered: global___Gathered | None = ...,
-        missing: collections.abc.Iterable[builtins.int] | None = ...,
+        gathered: Global___Gathered | None = ...,
+        missing: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["gathered", b"gathered"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["gathered", b"gathered", "missing", b"missing"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["gathered", b"gathered"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gathered", b"gathered", "missing", b"missing"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GatherResponse = GatherResponse
+Global___GatherResponse: _TypeAlias = GatherResponse  # noqa: Y015
 
-@typing.final
-class PutState(google.protobuf.message.Message):
+@_typing.final
+class PutState(_message.Message):
     """`lease_epoch` is 0 for a model that is being loaded from a checkpoint and is not open yet."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    RANK_FIELD_NUMBER: builtins.int
-    LEASE_EPOCH_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    rank: builtins.int
-    lease_epoch: builtins.int
-    step: builtins.int
-    key: builtins.str
-    value: builtins.bytes
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
+    LEASE_EPOCH_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    rank: _builtins.int
+    lease_epoch: _builtins.int
+    step: _builtins.int
+    key: _builtins.str
+    value: _builtins.bytes
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        rank: builtins.int = ...,
-        lease_epoch: builtins.int = ...,
-        step: builtins.int = ...,
-        key: builtins.str = ...,
-        value: builtins.bytes = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        rank: _builtins.int = ...,
+        lease_epoch: _builtins.int = ...,
+        step: _builtins.int = ...,
+        key: _builtins.str = ...,
+        value: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "key", b"key", "lease_epoch", b"lease_epoch", "model", b"model", "rank", b"rank", "step", b"step", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "key", b"key", "lease_epoch", b"lease_epoch", "model", b"model", "rank", b"rank", "step", b"step", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PutState = PutState
+Global___PutState: _TypeAlias = PutState  # noqa: Y015
 
-@typing.final
-class PutStateRequest(google.protobuf.message.Message):
+@_typing.final
+class PutStateRequest(_message.Message):
     """A part of a large record is sent as `part` instead of `put`, so that a leader of 0.12.0 does not log it."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    GROUP_FIELD_NUMBER: builtins.int
-    PUT_FIELD_NUMBER: builtins.int
-    PART_FIELD_NUMBER: builtins.int
-    cluster: builtins.bytes
-    group: builtins.int
-    @property
-    def put(self) -> global___PutState: ...
-    @property
-    def part(self) -> global___PutState: ...
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    PUT_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.bytes
+    group: _builtins.int
+    @_builtins.property
+    def put(self) -> Global___PutState: ...
+    @_builtins.property
+    def part(self) -> Global___PutState: ...
     def __init__(
         self,
         *,
-        cluster: builtins.bytes = ...,
-        group: builtins.int = ...,
-        put: global___PutState | None = ...,
-        part: global___PutState | None = ...,
+        cluster: _builtins.bytes = ...,
+        group: _builtins.int = ...,
+        put: Global___PutState | None = ...,
+        part: Global___PutState | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["part", b"part", "put", b"put"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "group", b"group", "part", b"part", "put", b"put"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["part", b"part", "put", b"put"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "group", b"group", "part", b"part", "put", b"put"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PutStateRequest = PutStateRequest
+Global___PutStateRequest: _TypeAlias = PutStateRequest  # noqa: Y015
 
-@typing.final
-class PutStateResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PutStateResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PutStateResponse = PutStateResponse
+Global___PutStateResponse: _TypeAlias = PutStateResponse  # noqa: Y015
 
-@typing.final
-class RankRecord(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RankRecord(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    RANK_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    key: builtins.str
-    rank: builtins.int
-    step: builtins.int
-    value: builtins.bytes
-    def __init__(
-        self,
-        *,
-        key: builtins.str = ...,
-        rank: builtins.int = ...,
-        step: builtins.int = ...,
-        value: builtins.bytes = ...,
-    ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "rank", b"rank", "step", b"step", "value", b"value"]) -> None: ...
-
-global___RankRecord = RankRecord
-
-@typing.final
-class GetStateRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
-
-    CLUSTER_FIELD_NUMBER: builtins.int
-    GROUP_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    RANK_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    WITHOUT_INDEX_FIELD_NUMBER: builtins.int
-    cluster: builtins.bytes
-    group: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    key: builtins.str
-    rank: builtins.int
-    step: builtins.int
-    without_index: builtins.bool
+    KEY_FIELD_NUMBER: _builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    rank: _builtins.int
+    step: _builtins.int
+    value: _builtins.bytes
     def __init__(
         self,
         *,
-        cluster: builtins.bytes = ...,
-        group: builtins.int = ...,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        key: builtins.str = ...,
-        rank: builtins.int = ...,
-        step: builtins.int = ...,
-        without_index: builtins.bool = ...,
+        key: _builtins.str = ...,
+        rank: _builtins.int = ...,
+        step: _builtins.int = ...,
+        value: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "generation", b"generation", "group", b"group", "key", b"key", "model", b"model", "rank", b"rank", "step", b"step", "without_index", b"without_index"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "rank", b"rank", "step", b"step", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetStateRequest = GetStateRequest
+Global___RankRecord: _TypeAlias = RankRecord  # noqa: Y015
 
-@typing.final
-class GetStateResponse(google.protobuf.message.Message):
+@_typing.final
+class GetStateRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    WITHOUT_INDEX_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.bytes
+    group: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    key: _builtins.str
+    rank: _builtins.int
+    step: _builtins.int
+    without_index: _builtins.bool
+    def __init__(
+        self,
+        *,
+        cluster: _builtins.bytes = ...,
+        group: _builtins.int = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        key: _builtins.str = ...,
+        rank: _builtins.int = ...,
+        step: _builtins.int = ...,
+        without_index: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "generation", b"generation", "group", b"group", "key", b"key", "model", b"model", "rank", b"rank", "step", b"step", "without_index", b"without_index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetStateRequest: _TypeAlias = GetStateRequest  # noqa: Y015
+
+@_typing.final
+class GetStateResponse(_message.Message):
     """`record` is the newest record of that key and rank up to `step`. Unless `without_index` is set, `index` lists the
     newest such record of every key and rank, without values.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RECORD_FIELD_NUMBER: builtins.int
-    INDEX_FIELD_NUMBER: builtins.int
-    @property
-    def record(self) -> global___RankRecord: ...
-    @property
-    def index(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RankRecord]: ...
+    RECORD_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def record(self) -> Global___RankRecord: ...
+    @_builtins.property
+    def index(self) -> _containers.RepeatedCompositeFieldContainer[Global___RankRecord]: ...
     def __init__(
         self,
         *,
-        record: global___RankRecord | None = ...,
-        index: collections.abc.Iterable[global___RankRecord] | None = ...,
+        record: Global___RankRecord | None = ...,
+        index: _abc.Iterable[Global___RankRecord] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["record", b"record"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["index", b"index", "record", b"record"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["record", b"record"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "record", b"record"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetStateResponse = GetStateResponse
+Global___GetStateResponse: _TypeAlias = GetStateResponse  # noqa: Y015
 
-@typing.final
-class AcquireLockRequest(google.protobuf.message.Message):
+@_typing.final
+class AcquireLockRequest(_message.Message):
     """---- locks and barriers
     A `lease_ms` of 0 selects the server's default. With `if_free`, the claim does not wait behind another claim.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    LEASE_MS_FIELD_NUMBER: builtins.int
-    IF_FREE_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    sequence: builtins.int
-    secret: builtins.bytes
-    name: builtins.str
-    lease_ms: builtins.int
-    if_free: builtins.bool
+    SESSION_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    IF_FREE_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    sequence: _builtins.int
+    secret: _builtins.bytes
+    name: _builtins.str
+    lease_ms: _builtins.int
+    if_free: _builtins.bool
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        sequence: builtins.int = ...,
-        secret: builtins.bytes = ...,
-        name: builtins.str = ...,
-        lease_ms: builtins.int = ...,
-        if_free: builtins.bool = ...,
+        session: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
+        name: _builtins.str = ...,
+        lease_ms: _builtins.int = ...,
+        if_free: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["if_free", b"if_free", "lease_ms", b"lease_ms", "name", b"name", "secret", b"secret", "sequence", b"sequence", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["if_free", b"if_free", "lease_ms", b"lease_ms", "name", b"name", "secret", b"secret", "sequence", b"sequence", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AcquireLockRequest = AcquireLockRequest
+Global___AcquireLockRequest: _TypeAlias = AcquireLockRequest  # noqa: Y015
 
-@typing.final
-class AcquireLockResponse(google.protobuf.message.Message):
+@_typing.final
+class AcquireLockResponse(_message.Message):
     """`token` is 0 if `if_free` was set and the lock is not free."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOKEN_FIELD_NUMBER: builtins.int
-    HOLDER_FIELD_NUMBER: builtins.int
-    token: builtins.int
-    holder: builtins.str
+    TOKEN_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    token: _builtins.int
+    holder: _builtins.str
     def __init__(
         self,
         *,
-        token: builtins.int = ...,
-        holder: builtins.str = ...,
+        token: _builtins.int = ...,
+        holder: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["holder", b"holder", "token", b"token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AcquireLockResponse = AcquireLockResponse
+Global___AcquireLockResponse: _TypeAlias = AcquireLockResponse  # noqa: Y015
 
-@typing.final
-class RenewLockRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RenewLockRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    TOKEN_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    WAIT_MS_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    token: builtins.int
-    secret: builtins.bytes
-    wait_ms: builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    token: _builtins.int
+    secret: _builtins.bytes
+    wait_ms: _builtins.int
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        token: builtins.int = ...,
-        secret: builtins.bytes = ...,
-        wait_ms: builtins.int = ...,
+        name: _builtins.str = ...,
+        token: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
+        wait_ms: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "secret", b"secret", "token", b"token", "wait_ms", b"wait_ms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "secret", b"secret", "token", b"token", "wait_ms", b"wait_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RenewLockRequest = RenewLockRequest
+Global___RenewLockRequest: _TypeAlias = RenewLockRequest  # noqa: Y015
 
-@typing.final
-class RenewLockResponse(google.protobuf.message.Message):
+@_typing.final
+class RenewLockResponse(_message.Message):
     """`place` is the claim's position in the queue. The claim in place 1 holds the lock, and 0 means that the claim has
     ended. The lease starts at the time when the request was sent.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PLACE_FIELD_NUMBER: builtins.int
-    HOLDER_FIELD_NUMBER: builtins.int
-    LEASE_MS_FIELD_NUMBER: builtins.int
-    place: builtins.int
-    holder: builtins.str
-    lease_ms: builtins.int
+    PLACE_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    place: _builtins.int
+    holder: _builtins.str
+    lease_ms: _builtins.int
     def __init__(
         self,
         *,
-        place: builtins.int = ...,
-        holder: builtins.str = ...,
-        lease_ms: builtins.int = ...,
+        place: _builtins.int = ...,
+        holder: _builtins.str = ...,
+        lease_ms: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["holder", b"holder", "lease_ms", b"lease_ms", "place", b"place"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "lease_ms", b"lease_ms", "place", b"place"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RenewLockResponse = RenewLockResponse
+Global___RenewLockResponse: _TypeAlias = RenewLockResponse  # noqa: Y015
 
-@typing.final
-class ReleaseLockRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReleaseLockRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    TOKEN_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    token: builtins.int
-    secret: builtins.bytes
+    NAME_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    token: _builtins.int
+    secret: _builtins.bytes
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        token: builtins.int = ...,
-        secret: builtins.bytes = ...,
+        name: _builtins.str = ...,
+        token: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "secret", b"secret", "token", b"token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "secret", b"secret", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReleaseLockRequest = ReleaseLockRequest
+Global___ReleaseLockRequest: _TypeAlias = ReleaseLockRequest  # noqa: Y015
 
-@typing.final
-class ReleaseLockResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReleaseLockResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReleaseLockResponse = ReleaseLockResponse
+Global___ReleaseLockResponse: _TypeAlias = ReleaseLockResponse  # noqa: Y015
 
-@typing.final
-class ArriveRequest(google.protobuf.message.Message):
+@_typing.final
+class ArriveRequest(_message.Message):
     """`party` is 16 random bytes that identify the call. `roll` repeats the previous response's value, which proves that
     the caller is alive. `job` is the ID of the newest model that the caller trains, or that model's `origin`, or else 0.
     With `adopts`, the caller has passed this step before it had a model, and only reports its job.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    PARTIES_FIELD_NUMBER: builtins.int
-    PARTY_FIELD_NUMBER: builtins.int
-    CLIENT_FIELD_NUMBER: builtins.int
-    ROLL_FIELD_NUMBER: builtins.int
-    WAIT_MS_FIELD_NUMBER: builtins.int
-    JOB_FIELD_NUMBER: builtins.int
-    ADOPTS_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    step: builtins.int
-    parties: builtins.int
-    party: builtins.bytes
-    client: builtins.str
-    roll: builtins.int
-    wait_ms: builtins.int
-    job: builtins.int
-    adopts: builtins.bool
+    NAME_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    PARTIES_FIELD_NUMBER: _builtins.int
+    PARTY_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    ROLL_FIELD_NUMBER: _builtins.int
+    WAIT_MS_FIELD_NUMBER: _builtins.int
+    JOB_FIELD_NUMBER: _builtins.int
+    ADOPTS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    step: _builtins.int
+    parties: _builtins.int
+    party: _builtins.bytes
+    client: _builtins.str
+    roll: _builtins.int
+    wait_ms: _builtins.int
+    job: _builtins.int
+    adopts: _builtins.bool
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        step: builtins.int = ...,
-        parties: builtins.int = ...,
-        party: builtins.bytes = ...,
-        client: builtins.str = ...,
-        roll: builtins.int = ...,
-        wait_ms: builtins.int = ...,
-        job: builtins.int = ...,
-        adopts: builtins.bool = ...,
+        name: _builtins.str = ...,
+        step: _builtins.int = ...,
+        parties: _builtins.int = ...,
+        party: _builtins.bytes = ...,
+        client: _builtins.str = ...,
+        roll: _builtins.int = ...,
+        wait_ms: _builtins.int = ...,
+        job: _builtins.int = ...,
+        adopts: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["adopts", b"adopts", "client", b"client", "job", b"job", "name", b"name", "parties", b"parties", "party", b"party", "roll", b"roll", "step", b"step", "wait_ms", b"wait_ms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["adopts", b"adopts", "client", b"client", "job", b"job", "name", b"name", "parties", b"parties", "party", b"party", "roll", b"roll", "step", b"step", "wait_ms", b"wait_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ArriveRequest = ArriveRequest
+Global___ArriveRequest: _TypeAlias = ArriveRequest  # noqa: Y015
 
-@typing.final
-class ArriveResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ArriveResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PASSED_FIELD_NUMBER: builtins.int
-    ROLL_FIELD_NUMBER: builtins.int
-    ARRIVED_FIELD_NUMBER: builtins.int
-    CLIENTS_FIELD_NUMBER: builtins.int
-    passed: builtins.bool
-    roll: builtins.int
-    arrived: builtins.int
-    clients: builtins.str
+    PASSED_FIELD_NUMBER: _builtins.int
+    ROLL_FIELD_NUMBER: _builtins.int
+    ARRIVED_FIELD_NUMBER: _builtins.int
+    CLIENTS_FIELD_NUMBER: _builtins.int
+    passed: _builtins.bool
+    roll: _builtins.int
+    arrived: _builtins.int
+    clients: _builtins.str
     def __init__(
         self,
         *,
-        passed: builtins.bool = ...,
-        roll: builtins.int = ...,
-        arrived: builtins.int = ...,
-        clients: builtins.str = ...,
+        passed: _builtins.bool = ...,
+        roll: _builtins.int = ...,
+        arrived: _builtins.int = ...,
+        clients: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["arrived", b"arrived", "clients", b"clients", "passed", b"passed", "roll", b"roll"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arrived", b"arrived", "clients", b"clients", "passed", b"passed", "roll", b"roll"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ArriveResponse = ArriveResponse
+Global___ArriveResponse: _TypeAlias = ArriveResponse  # noqa: Y015
 
-@typing.final
-class ListLocksRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListLocksRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListLocksRequest = ListLocksRequest
+Global___ListLocksRequest: _TypeAlias = ListLocksRequest  # noqa: Y015
 
-@typing.final
-class QueuedClient(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class QueuedClient(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLIENT_FIELD_NUMBER: builtins.int
-    TOKEN_FIELD_NUMBER: builtins.int
-    ENDS_IN_MS_FIELD_NUMBER: builtins.int
-    client: builtins.str
-    token: builtins.int
-    ends_in_ms: builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    ENDS_IN_MS_FIELD_NUMBER: _builtins.int
+    client: _builtins.str
+    token: _builtins.int
+    ends_in_ms: _builtins.int
     def __init__(
         self,
         *,
-        client: builtins.str = ...,
-        token: builtins.int = ...,
-        ends_in_ms: builtins.int = ...,
+        client: _builtins.str = ...,
+        token: _builtins.int = ...,
+        ends_in_ms: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["client", b"client", "ends_in_ms", b"ends_in_ms", "token", b"token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "ends_in_ms", b"ends_in_ms", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___QueuedClient = QueuedClient
+Global___QueuedClient: _TypeAlias = QueuedClient  # noqa: Y015
 
-@typing.final
-class LockDescription(google.protobuf.message.Message):
+@_typing.final
+class LockDescription(_message.Message):
     """The first client in `queue` holds the lock."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    QUEUE_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    @property
-    def queue(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___QueuedClient]: ...
+    NAME_FIELD_NUMBER: _builtins.int
+    QUEUE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def queue(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueuedClient]: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        queue: collections.abc.Iterable[global___QueuedClient] | None = ...,
+        name: _builtins.str = ...,
+        queue: _abc.Iterable[Global___QueuedClient] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "queue", b"queue"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "queue", b"queue"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LockDescription = LockDescription
+Global___LockDescription: _TypeAlias = LockDescription  # noqa: Y015
 
-@typing.final
-class WaitingParty(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class WaitingParty(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLIENT_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    client: builtins.str
-    step: builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    client: _builtins.str
+    step: _builtins.int
     def __init__(
         self,
         *,
-        client: builtins.str = ...,
-        step: builtins.int = ...,
+        client: _builtins.str = ...,
+        step: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["client", b"client", "step", b"step"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___WaitingParty = WaitingParty
+Global___WaitingParty: _TypeAlias = WaitingParty  # noqa: Y015
 
-@typing.final
-class BarrierDescription(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class BarrierDescription(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    PARTIES_FIELD_NUMBER: builtins.int
-    PASSED_STEP_FIELD_NUMBER: builtins.int
-    WAITING_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    parties: builtins.int
-    passed_step: builtins.int
-    @property
-    def waiting(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___WaitingParty]: ...
+    NAME_FIELD_NUMBER: _builtins.int
+    PARTIES_FIELD_NUMBER: _builtins.int
+    PASSED_STEP_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    parties: _builtins.int
+    passed_step: _builtins.int
+    @_builtins.property
+    def waiting(self) -> _containers.RepeatedCompositeFieldContainer[Global___WaitingParty]: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        parties: builtins.int = ...,
-        passed_step: builtins.int | None = ...,
-        waiting: collections.abc.Iterable[global___WaitingParty] | None = ...,
+        name: _builtins.str = ...,
+        parties: _builtins.int = ...,
+        passed_step: _builtins.int | None = ...,
+        waiting: _abc.Iterable[Global___WaitingParty] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_passed_step", b"_passed_step", "passed_step", b"passed_step"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_passed_step", b"_passed_step", "name", b"name", "parties", b"parties", "passed_step", b"passed_step", "waiting", b"waiting"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_passed_step", b"_passed_step"]) -> typing.Literal["passed_step"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_passed_step", b"_passed_step", "passed_step", b"passed_step"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_passed_step", b"_passed_step", "name", b"name", "parties", b"parties", "passed_step", b"passed_step", "waiting", b"waiting"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__passed_step: _TypeAlias = _typing.Literal["passed_step"]  # noqa: Y015
+    _WhichOneofArgType__passed_step: _TypeAlias = _typing.Literal["_passed_step", b"_passed_step"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__passed_step) -> _WhichOneofReturnType__passed_step | None: ...
 
-global___BarrierDescription = BarrierDescription
+Global___BarrierDescription: _TypeAlias = BarrierDescription  # noqa: Y015
 
-@typing.final
-class ListLocksResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListLocksResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LOCKS_FIELD_NUMBER: builtins.int
-    BARRIERS_FIELD_NUMBER: builtins.int
-    @property
-    def locks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___LockDescription]: ...
-    @property
-    def barriers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___BarrierDescription]: ...
+    LOCKS_FIELD_NUMBER: _builtins.int
+    BARRIERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def locks(self) -> _containers.RepeatedCompositeFieldContainer[Global___LockDescription]: ...
+    @_builtins.property
+    def barriers(self) -> _containers.RepeatedCompositeFieldContainer[Global___BarrierDescription]: ...
     def __init__(
         self,
         *,
-        locks: collections.abc.Iterable[global___LockDescription] | None = ...,
-        barriers: collections.abc.Iterable[global___BarrierDescription] | None = ...,
+        locks: _abc.Iterable[Global___LockDescription] | None = ...,
+        barriers: _abc.Iterable[Global___BarrierDescription] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["barriers", b"barriers", "locks", b"locks"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["barriers", b"barriers", "locks", b"locks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListLocksResponse = ListLocksResponse
+Global___ListLocksResponse: _TypeAlias = ListLocksResponse  # noqa: Y015
 
-@typing.final
-class AcquireLock(google.protobuf.message.Message):
+@_typing.final
+class AcquireLock(_message.Message):
     """The following messages are commands and snapshot records of group 0. They are not part of any call."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    LEASE_MS_FIELD_NUMBER: builtins.int
-    IF_FREE_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    lease_ms: builtins.int
-    if_free: builtins.bool
+    NAME_FIELD_NUMBER: _builtins.int
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    IF_FREE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    lease_ms: _builtins.int
+    if_free: _builtins.bool
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        lease_ms: builtins.int = ...,
-        if_free: builtins.bool = ...,
+        name: _builtins.str = ...,
+        lease_ms: _builtins.int = ...,
+        if_free: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["if_free", b"if_free", "lease_ms", b"lease_ms", "name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["if_free", b"if_free", "lease_ms", b"lease_ms", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AcquireLock = AcquireLock
+Global___AcquireLock: _TypeAlias = AcquireLock  # noqa: Y015
 
-@typing.final
-class EndClaim(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class EndClaim(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    TOKEN_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    token: builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    token: _builtins.int
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        token: builtins.int = ...,
+        name: _builtins.str = ...,
+        token: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "token", b"token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___EndClaim = EndClaim
+Global___EndClaim: _TypeAlias = EndClaim  # noqa: Y015
 
-@typing.final
-class RaiseLockToken(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RaiseLockToken(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FLOOR_FIELD_NUMBER: builtins.int
-    floor: builtins.int
+    FLOOR_FIELD_NUMBER: _builtins.int
+    floor: _builtins.int
     def __init__(
         self,
         *,
-        floor: builtins.int = ...,
+        floor: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["floor", b"floor"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["floor", b"floor"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RaiseLockToken = RaiseLockToken
+Global___RaiseLockToken: _TypeAlias = RaiseLockToken  # noqa: Y015
 
-@typing.final
-class PassBarrier(google.protobuf.message.Message):
+@_typing.final
+class PassBarrier(_message.Message):
     """`job` is the highest job of the parties, and `roll` the value that they repeated. With `starts_over`, the command
     replaces the record of an earlier job.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    PARTIES_FIELD_NUMBER: builtins.int
-    JOB_FIELD_NUMBER: builtins.int
-    ROLL_FIELD_NUMBER: builtins.int
-    STARTS_OVER_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    step: builtins.int
-    parties: builtins.int
-    job: builtins.int
-    roll: builtins.int
-    starts_over: builtins.bool
+    NAME_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    PARTIES_FIELD_NUMBER: _builtins.int
+    JOB_FIELD_NUMBER: _builtins.int
+    ROLL_FIELD_NUMBER: _builtins.int
+    STARTS_OVER_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    step: _builtins.int
+    parties: _builtins.int
+    job: _builtins.int
+    roll: _builtins.int
+    starts_over: _builtins.bool
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        step: builtins.int = ...,
-        parties: builtins.int = ...,
-        job: builtins.int = ...,
-        roll: builtins.int = ...,
-        starts_over: builtins.bool = ...,
+        name: _builtins.str = ...,
+        step: _builtins.int = ...,
+        parties: _builtins.int = ...,
+        job: _builtins.int = ...,
+        roll: _builtins.int = ...,
+        starts_over: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["job", b"job", "name", b"name", "parties", b"parties", "roll", b"roll", "starts_over", b"starts_over", "step", b"step"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["job", b"job", "name", b"name", "parties", b"parties", "roll", b"roll", "starts_over", b"starts_over", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PassBarrier = PassBarrier
+Global___PassBarrier: _TypeAlias = PassBarrier  # noqa: Y015
 
-@typing.final
-class ClaimRecord(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ClaimRecord(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    TOKEN_FIELD_NUMBER: builtins.int
-    LEASE_MS_FIELD_NUMBER: builtins.int
-    CLIENT_FIELD_NUMBER: builtins.int
-    SECRET_DIGEST_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    token: builtins.int
-    lease_ms: builtins.int
-    client: builtins.str
-    secret_digest: builtins.bytes
+    NAME_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    SECRET_DIGEST_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    token: _builtins.int
+    lease_ms: _builtins.int
+    client: _builtins.str
+    secret_digest: _builtins.bytes
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        token: builtins.int = ...,
-        lease_ms: builtins.int = ...,
-        client: builtins.str = ...,
-        secret_digest: builtins.bytes = ...,
+        name: _builtins.str = ...,
+        token: _builtins.int = ...,
+        lease_ms: _builtins.int = ...,
+        client: _builtins.str = ...,
+        secret_digest: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["client", b"client", "lease_ms", b"lease_ms", "name", b"name", "secret_digest", b"secret_digest", "token", b"token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "lease_ms", b"lease_ms", "name", b"name", "secret_digest", b"secret_digest", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClaimRecord = ClaimRecord
+Global___ClaimRecord: _TypeAlias = ClaimRecord  # noqa: Y015
 
-@typing.final
-class AnnouncementsRequest(google.protobuf.message.Message):
+@_typing.final
+class AnnouncementsRequest(_message.Message):
     """---- announcements"""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    CLIENT_FIELD_NUMBER: builtins.int
-    cluster: builtins.bytes
-    client: builtins.str
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.bytes
+    client: _builtins.str
     def __init__(
         self,
         *,
-        cluster: builtins.bytes = ...,
-        client: builtins.str = ...,
+        cluster: _builtins.bytes = ...,
+        client: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["client", b"client", "cluster", b"cluster"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client", b"client", "cluster", b"cluster"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AnnouncementsRequest = AnnouncementsRequest
+Global___AnnouncementsRequest: _TypeAlias = AnnouncementsRequest  # noqa: Y015
 
-@typing.final
-class Announcement(google.protobuf.message.Message):
+@_typing.final
+class Announcement(_message.Message):
     """An announcement has one of three forms. `group` and `term` announce a leader. `directory` means that nodes or members
     changed, and DescribeCluster on this node returns the change. `zone` is this node's zone, and comes first on the
     stream if the node has one.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    TERM_FIELD_NUMBER: builtins.int
-    NODE_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    DIRECTORY_FIELD_NUMBER: builtins.int
-    ZONE_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    term: builtins.int
-    node: builtins.int
-    address: builtins.str
-    directory: builtins.int
-    zone: builtins.str
+    GROUP_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    term: _builtins.int
+    node: _builtins.int
+    address: _builtins.str
+    directory: _builtins.int
+    zone: _builtins.str
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        term: builtins.int = ...,
-        node: builtins.int = ...,
-        address: builtins.str = ...,
-        directory: builtins.int = ...,
-        zone: builtins.str = ...,
+        group: _builtins.int = ...,
+        term: _builtins.int = ...,
+        node: _builtins.int = ...,
+        address: _builtins.str = ...,
+        directory: _builtins.int = ...,
+        zone: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "directory", b"directory", "group", b"group", "node", b"node", "term", b"term", "zone", b"zone"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "directory", b"directory", "group", b"group", "node", b"node", "term", b"term", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Announcement = Announcement
+Global___Announcement: _TypeAlias = Announcement  # noqa: Y015
 
-@typing.final
-class ExecuteRequest(google.protobuf.message.Message):
+@_typing.final
+class ExecuteRequest(_message.Message):
     """---- between servers"""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    GROUP_FIELD_NUMBER: builtins.int
-    COMMAND_FIELD_NUMBER: builtins.int
-    cluster: builtins.bytes
-    group: builtins.int
-    command: builtins.bytes
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    COMMAND_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.bytes
+    group: _builtins.int
+    command: _builtins.bytes
     def __init__(
         self,
         *,
-        cluster: builtins.bytes = ...,
-        group: builtins.int = ...,
-        command: builtins.bytes = ...,
+        cluster: _builtins.bytes = ...,
+        group: _builtins.int = ...,
+        command: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "command", b"command", "group", b"group"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "command", b"command", "group", b"group"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ExecuteRequest = ExecuteRequest
+Global___ExecuteRequest: _TypeAlias = ExecuteRequest  # noqa: Y015
 
-@typing.final
-class ExecuteResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExecuteResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RESULT_FIELD_NUMBER: builtins.int
-    result: builtins.bytes
+    RESULT_FIELD_NUMBER: _builtins.int
+    result: _builtins.bytes
     def __init__(
         self,
         *,
-        result: builtins.bytes = ...,
+        result: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["result", b"result"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ExecuteResponse = ExecuteResponse
+Global___ExecuteResponse: _TypeAlias = ExecuteResponse  # noqa: Y015
 
-@typing.final
-class RelayRequest(google.protobuf.message.Message):
+@_typing.final
+class RelayRequest(_message.Message):
     """`method` is Admin/Status, Internal/Execute or Internal/Order, and `request` is its serialized request. An error of that
     call is the error of Relay.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    NODE_FIELD_NUMBER: builtins.int
-    METHOD_FIELD_NUMBER: builtins.int
-    REQUEST_FIELD_NUMBER: builtins.int
-    TIMEOUT_MS_FIELD_NUMBER: builtins.int
-    cluster: builtins.bytes
-    node: builtins.int
-    method: builtins.str
-    request: builtins.bytes
-    timeout_ms: builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    METHOD_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.bytes
+    node: _builtins.int
+    method: _builtins.str
+    request: _builtins.bytes
+    timeout_ms: _builtins.int
     def __init__(
         self,
         *,
-        cluster: builtins.bytes = ...,
-        node: builtins.int = ...,
-        method: builtins.str = ...,
-        request: builtins.bytes = ...,
-        timeout_ms: builtins.int = ...,
+        cluster: _builtins.bytes = ...,
+        node: _builtins.int = ...,
+        method: _builtins.str = ...,
+        request: _builtins.bytes = ...,
+        timeout_ms: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "method", b"method", "node", b"node", "request", b"request", "timeout_ms", b"timeout_ms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "method", b"method", "node", b"node", "request", b"request", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RelayRequest = RelayRequest
+Global___RelayRequest: _TypeAlias = RelayRequest  # noqa: Y015
 
-@typing.final
-class RelayResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RelayResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RESPONSE_FIELD_NUMBER: builtins.int
-    response: builtins.bytes
+    RESPONSE_FIELD_NUMBER: _builtins.int
+    response: _builtins.bytes
     def __init__(
         self,
         *,
-        response: builtins.bytes = ...,
+        response: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["response", b"response"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["response", b"response"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RelayResponse = RelayResponse
+Global___RelayResponse: _TypeAlias = RelayResponse  # noqa: Y015
 
-@typing.final
-class GroupMembers(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GroupMembers(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    INDEX_FIELD_NUMBER: builtins.int
-    CONFIGURATION_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    index: builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    INDEX_FIELD_NUMBER: _builtins.int
+    CONFIGURATION_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    index: _builtins.int
     """The index of the configuration in the group's log."""
-    configuration: builtins.bytes
+    configuration: _builtins.bytes
     """Encoded by consensus/core/configuration.py."""
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        index: builtins.int = ...,
-        configuration: builtins.bytes = ...,
+        group: _builtins.int = ...,
+        index: _builtins.int = ...,
+        configuration: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["configuration", b"configuration", "group", b"group", "index", b"index"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "group", b"group", "index", b"index"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GroupMembers = GroupMembers
+Global___GroupMembers: _TypeAlias = GroupMembers  # noqa: Y015
 
-@typing.final
-class Directory(google.protobuf.message.Message):
+@_typing.final
+class Directory(_message.Message):
     """The nodes, group members and tokens as decided by group 0. A higher version replaces a lower one entirely."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VERSION_FIELD_NUMBER: builtins.int
-    NODES_FIELD_NUMBER: builtins.int
-    GROUPS_FIELD_NUMBER: builtins.int
-    TOKENS_FIELD_NUMBER: builtins.int
-    REPEATS_FIELD_NUMBER: builtins.int
-    FACTS_FIELD_NUMBER: builtins.int
-    REPLICAS_FIELD_NUMBER: builtins.int
-    version: builtins.int
-    repeats: builtins.bool
+    VERSION_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    TOKENS_FIELD_NUMBER: _builtins.int
+    REPEATS_FIELD_NUMBER: _builtins.int
+    FACTS_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    repeats: _builtins.bool
     """Whether the leader resends the directory every few seconds, which lets a node detect that it is cut off."""
-    replicas: builtins.int
+    replicas: _builtins.int
     """The recorded number of replicas per group, or 0 if none was ever set."""
-    @property
-    def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeDescription]: ...
-    @property
-    def groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___GroupMembers]:
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeDescription]: ...
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupMembers]:
         """The groups whose members differ from the initial ones."""
 
-    @property
-    def tokens(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AccessToken]: ...
-    @property
-    def facts(self) -> global___ClusterFacts: ...
+    @_builtins.property
+    def tokens(self) -> _containers.RepeatedCompositeFieldContainer[Global___AccessToken]: ...
+    @_builtins.property
+    def facts(self) -> Global___ClusterFacts: ...
     def __init__(
         self,
         *,
-        version: builtins.int = ...,
-        nodes: collections.abc.Iterable[global___NodeDescription] | None = ...,
-        groups: collections.abc.Iterable[global___GroupMembers] | None = ...,
-        tokens: collections.abc.Iterable[global___AccessToken] | None = ...,
-        repeats: builtins.bool = ...,
-        facts: global___ClusterFacts | None = ...,
-        replicas: builtins.int = ...,
+        version: _builtins.int = ...,
+        nodes: _abc.Iterable[Global___NodeDescription] | None = ...,
+        groups: _abc.Iterable[Global___GroupMembers] | None = ...,
+        tokens: _abc.Iterable[Global___AccessToken] | None = ...,
+        repeats: _builtins.bool = ...,
+        facts: Global___ClusterFacts | None = ...,
+        replicas: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["facts", b"facts"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["facts", b"facts", "groups", b"groups", "nodes", b"nodes", "repeats", b"repeats", "replicas", b"replicas", "tokens", b"tokens", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["facts", b"facts"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["facts", b"facts", "groups", b"groups", "nodes", b"nodes", "repeats", b"repeats", "replicas", b"replicas", "tokens", b"tokens", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Directory = Directory
+Global___Directory: _TypeAlias = Directory  # noqa: Y015
 
-@typing.final
-class ConsultRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ConsultRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ConsultRequest = ConsultRequest
+Global___ConsultRequest: _TypeAlias = ConsultRequest  # noqa: Y015
 
-@typing.final
-class ConsultResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ConsultResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    FOUNDING_FIELD_NUMBER: builtins.int
-    FOLDERS_FIELD_NUMBER: builtins.int
-    DIRECTORY_FIELD_NUMBER: builtins.int
-    LEADS_FIELD_NUMBER: builtins.int
-    NODE_UUID_FIELD_NUMBER: builtins.int
-    HAS_MODELS_FIELD_NUMBER: builtins.int
-    cluster: builtins.bytes
-    leads: builtins.bool
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    FOUNDING_FIELD_NUMBER: _builtins.int
+    FOLDERS_FIELD_NUMBER: _builtins.int
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    LEADS_FIELD_NUMBER: _builtins.int
+    NODE_UUID_FIELD_NUMBER: _builtins.int
+    HAS_MODELS_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.bytes
+    leads: _builtins.bool
     """The responding node leads group 0."""
-    node_uuid: builtins.bytes
+    node_uuid: _builtins.bytes
     """A server that has no number yet sets only this field."""
-    has_models: builtins.bool
+    has_models: _builtins.bool
     """A replica on the responding node shows that the cluster has had a model."""
-    @property
-    def founding(self) -> global___Founding: ...
-    @property
-    def folders(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]:
+    @_builtins.property
+    def founding(self) -> Global___Founding: ...
+    @_builtins.property
+    def folders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """The data directories that the responding node knows."""
 
-    @property
-    def directory(self) -> global___Directory:
+    @_builtins.property
+    def directory(self) -> Global___Directory:
         """Absent if the responding node has none."""
 
     def __init__(
         self,
         *,
-        cluster: builtins.bytes = ...,
-        founding: global___Founding | None = ...,
-        folders: collections.abc.Iterable[builtins.bytes] | None = ...,
-        directory: global___Directory | None = ...,
-        leads: builtins.bool = ...,
-        node_uuid: builtins.bytes = ...,
-        has_models: builtins.bool = ...,
+        cluster: _builtins.bytes = ...,
+        founding: Global___Founding | None = ...,
+        folders: _abc.Iterable[_builtins.bytes] | None = ...,
+        directory: Global___Directory | None = ...,
+        leads: _builtins.bool = ...,
+        node_uuid: _builtins.bytes = ...,
+        has_models: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["directory", b"directory", "founding", b"founding"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "directory", b"directory", "folders", b"folders", "founding", b"founding", "has_models", b"has_models", "leads", b"leads", "node_uuid", b"node_uuid"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "founding", b"founding"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "directory", b"directory", "folders", b"folders", "founding", b"founding", "has_models", b"has_models", "leads", b"leads", "node_uuid", b"node_uuid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ConsultResponse = ConsultResponse
+Global___ConsultResponse: _TypeAlias = ConsultResponse  # noqa: Y015
 
-@typing.final
-class JoinRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class JoinRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ADDRESS_FIELD_NUMBER: builtins.int
-    NODE_UUID_FIELD_NUMBER: builtins.int
-    TOKEN_DIGEST_FIELD_NUMBER: builtins.int
-    PROTOCOL_FIELD_NUMBER: builtins.int
-    address: builtins.str
-    node_uuid: builtins.bytes
-    token_digest: builtins.str
-    protocol: builtins.str
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    NODE_UUID_FIELD_NUMBER: _builtins.int
+    TOKEN_DIGEST_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    address: _builtins.str
+    node_uuid: _builtins.bytes
+    token_digest: _builtins.str
+    protocol: _builtins.str
     def __init__(
         self,
         *,
-        address: builtins.str = ...,
-        node_uuid: builtins.bytes = ...,
-        token_digest: builtins.str = ...,
-        protocol: builtins.str = ...,
+        address: _builtins.str = ...,
+        node_uuid: _builtins.bytes = ...,
+        token_digest: _builtins.str = ...,
+        protocol: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "node_uuid", b"node_uuid", "protocol", b"protocol", "token_digest", b"token_digest"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_uuid", b"node_uuid", "protocol", b"protocol", "token_digest", b"token_digest"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___JoinRequest = JoinRequest
+Global___JoinRequest: _TypeAlias = JoinRequest  # noqa: Y015
 
-@typing.final
-class JoinResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class JoinResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class MembersEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class MembersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.int
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.int = ...,
-            value: builtins.str = ...,
+            key: _builtins.int = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class FoundersEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class FoundersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.int
-        value: builtins.bytes
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.bytes
         def __init__(
             self,
             *,
-            key: builtins.int = ...,
-            value: builtins.bytes = ...,
+            key: _builtins.int = ...,
+            value: _builtins.bytes = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    NODE_FIELD_NUMBER: builtins.int
-    OTHERS_FIELD_NUMBER: builtins.int
-    CLUSTER_FIELD_NUMBER: builtins.int
-    TERMS_FIELD_NUMBER: builtins.int
-    MEMBERS_FIELD_NUMBER: builtins.int
-    FOUNDER_FIELD_NUMBER: builtins.int
-    DIRECTORY_FIELD_NUMBER: builtins.int
-    FOUNDERS_FIELD_NUMBER: builtins.int
-    FOUNDING_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    node: builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    OTHERS_FIELD_NUMBER: _builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    TERMS_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    FOUNDER_FIELD_NUMBER: _builtins.int
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    FOUNDERS_FIELD_NUMBER: _builtins.int
+    FOUNDING_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    node: _builtins.int
     """The server's number, or 0 if it must ask the servers in `others`."""
-    cluster: builtins.bytes
-    terms: builtins.str
+    cluster: _builtins.bytes
+    terms: _builtins.str
     """As in a data directory's identity file."""
-    founder: builtins.bool
+    founder: _builtins.bool
     """The server is a founder, and creates the initial replicas."""
-    name: builtins.str
+    name: _builtins.str
     """The cluster's name, if it has one."""
-    @property
-    def others(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
-    @property
-    def members(self) -> google.protobuf.internal.containers.ScalarMap[builtins.int, builtins.str]:
+    @_builtins.property
+    def others(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def members(self) -> _containers.ScalarMap[_builtins.int, _builtins.str]:
         """The founders."""
 
-    @property
-    def directory(self) -> global___Directory: ...
-    @property
-    def founders(self) -> google.protobuf.internal.containers.ScalarMap[builtins.int, builtins.bytes]:
+    @_builtins.property
+    def directory(self) -> Global___Directory: ...
+    @_builtins.property
+    def founders(self) -> _containers.ScalarMap[_builtins.int, _builtins.bytes]:
         """For a founder: the data directories of all founders."""
 
-    @property
-    def founding(self) -> global___Founding: ...
+    @_builtins.property
+    def founding(self) -> Global___Founding: ...
     def __init__(
         self,
         *,
-        node: builtins.int = ...,
-        others: collections.abc.Iterable[builtins.str] | None = ...,
-        cluster: builtins.bytes = ...,
-        terms: builtins.str = ...,
-        members: collections.abc.Mapping[builtins.int, builtins.str] | None = ...,
-        founder: builtins.bool = ...,
-        directory: global___Directory | None = ...,
-        founders: collections.abc.Mapping[builtins.int, builtins.bytes] | None = ...,
-        founding: global___Founding | None = ...,
-        name: builtins.str = ...,
+        node: _builtins.int = ...,
+        others: _abc.Iterable[_builtins.str] | None = ...,
+        cluster: _builtins.bytes = ...,
+        terms: _builtins.str = ...,
+        members: _abc.Mapping[_builtins.int, _builtins.str] | None = ...,
+        founder: _builtins.bool = ...,
+        directory: Global___Directory | None = ...,
+        founders: _abc.Mapping[_builtins.int, _builtins.bytes] | None = ...,
+        founding: Global___Founding | None = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["directory", b"directory", "founding", b"founding"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cluster", b"cluster", "directory", b"directory", "founder", b"founder", "founders", b"founders", "founding", b"founding", "members", b"members", "name", b"name", "node", b"node", "others", b"others", "terms", b"terms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["directory", b"directory", "founding", b"founding"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster", b"cluster", "directory", b"directory", "founder", b"founder", "founders", b"founders", "founding", b"founding", "members", b"members", "name", b"name", "node", b"node", "others", b"others", "terms", b"terms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___JoinResponse = JoinResponse
+Global___JoinResponse: _TypeAlias = JoinResponse  # noqa: Y015
 
-@typing.final
-class InitRequest(google.protobuf.message.Message):
+@_typing.final
+class InitRequest(_message.Message):
     """Without `members`, the request changes nothing."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MEMBERS_FIELD_NUMBER: builtins.int
-    @property
-    def members(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
-        members: collections.abc.Iterable[builtins.str] | None = ...,
+        members: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["members", b"members"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["members", b"members"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___InitRequest = InitRequest
+Global___InitRequest: _TypeAlias = InitRequest  # noqa: Y015
 
-@typing.final
-class InitResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class InitResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    TOKEN_DIGEST_FIELD_NUMBER: builtins.int
-    PROTOCOL_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    cluster: builtins.bytes
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    TOKEN_DIGEST_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.bytes
     """Empty while the server belongs to no cluster."""
-    address: builtins.str
-    token_digest: builtins.str
-    protocol: builtins.str
-    name: builtins.str
+    address: _builtins.str
+    token_digest: _builtins.str
+    protocol: _builtins.str
+    name: _builtins.str
     def __init__(
         self,
         *,
-        cluster: builtins.bytes = ...,
-        address: builtins.str = ...,
-        token_digest: builtins.str = ...,
-        protocol: builtins.str = ...,
-        name: builtins.str = ...,
+        cluster: _builtins.bytes = ...,
+        address: _builtins.str = ...,
+        token_digest: _builtins.str = ...,
+        protocol: _builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "cluster", b"cluster", "name", b"name", "protocol", b"protocol", "token_digest", b"token_digest"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cluster", b"cluster", "name", b"name", "protocol", b"protocol", "token_digest", b"token_digest"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___InitResponse = InitResponse
+Global___InitResponse: _TypeAlias = InitResponse  # noqa: Y015
 
-@typing.final
-class CreateReplica(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CreateReplica(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    REPLICA_FIELD_NUMBER: builtins.int
-    CONFIGURATION_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    replica: builtins.int
-    configuration: builtins.bytes
+    GROUP_FIELD_NUMBER: _builtins.int
+    REPLICA_FIELD_NUMBER: _builtins.int
+    CONFIGURATION_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    replica: _builtins.int
+    configuration: _builtins.bytes
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        replica: builtins.int = ...,
-        configuration: builtins.bytes = ...,
+        group: _builtins.int = ...,
+        replica: _builtins.int = ...,
+        configuration: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["configuration", b"configuration", "group", b"group", "replica", b"replica"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "group", b"group", "replica", b"replica"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CreateReplica = CreateReplica
+Global___CreateReplica: _TypeAlias = CreateReplica  # noqa: Y015
 
-@typing.final
-class DeleteReplica(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteReplica(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    REPLICA_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    replica: builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    REPLICA_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    replica: _builtins.int
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        replica: builtins.int = ...,
+        group: _builtins.int = ...,
+        replica: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["group", b"group", "replica", b"replica"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "replica", b"replica"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteReplica = DeleteReplica
+Global___DeleteReplica: _TypeAlias = DeleteReplica  # noqa: Y015
 
-@typing.final
-class ChangeMembers(google.protobuf.message.Message):
+@_typing.final
+class ChangeMembers(_message.Message):
     """Changes a group's members. This order is sent to the group's leader."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    EXPECTED_INDEX_FIELD_NUMBER: builtins.int
-    VOTERS_FIELD_NUMBER: builtins.int
-    LEARNERS_FIELD_NUMBER: builtins.int
-    NEW_REPLICA_FIELD_NUMBER: builtins.int
-    NODE_FIELD_NUMBER: builtins.int
-    NODE_UUID_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    expected_index: builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    EXPECTED_INDEX_FIELD_NUMBER: _builtins.int
+    VOTERS_FIELD_NUMBER: _builtins.int
+    LEARNERS_FIELD_NUMBER: _builtins.int
+    NEW_REPLICA_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    NODE_UUID_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    expected_index: _builtins.int
     """The index of the active configuration. The change is rejected if it differs."""
-    new_replica: builtins.int
+    new_replica: _builtins.int
     """A new member of the group, or 0. The following fields locate its node."""
-    node: builtins.int
-    node_uuid: builtins.bytes
-    address: builtins.str
-    @property
-    def voters(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
-    @property
-    def learners(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    node: _builtins.int
+    node_uuid: _builtins.bytes
+    address: _builtins.str
+    @_builtins.property
+    def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def learners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        expected_index: builtins.int = ...,
-        voters: collections.abc.Iterable[builtins.int] | None = ...,
-        learners: collections.abc.Iterable[builtins.int] | None = ...,
-        new_replica: builtins.int = ...,
-        node: builtins.int = ...,
-        node_uuid: builtins.bytes = ...,
-        address: builtins.str = ...,
+        group: _builtins.int = ...,
+        expected_index: _builtins.int = ...,
+        voters: _abc.Iterable[_builtins.int] | None = ...,
+        learners: _abc.Iterable[_builtins.int] | None = ...,
+        new_replica: _builtins.int = ...,
+        node: _builtins.int = ...,
+        node_uuid: _builtins.bytes = ...,
+        address: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "expected_index", b"expected_index", "group", b"group", "learners", b"learners", "new_replica", b"new_replica", "node", b"node", "node_uuid", b"node_uuid", "voters", b"voters"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "expected_index", b"expected_index", "group", b"group", "learners", b"learners", "new_replica", b"new_replica", "node", b"node", "node_uuid", b"node_uuid", "voters", b"voters"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ChangeMembers = ChangeMembers
+Global___ChangeMembers: _TypeAlias = ChangeMembers  # noqa: Y015
 
-@typing.final
-class TransferLeadership(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TransferLeadership(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    REPLICA_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    replica: builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    REPLICA_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    replica: _builtins.int
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        replica: builtins.int = ...,
+        group: _builtins.int = ...,
+        replica: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["group", b"group", "replica", b"replica"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "replica", b"replica"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TransferLeadership = TransferLeadership
+Global___TransferLeadership: _TypeAlias = TransferLeadership  # noqa: Y015
 
-@typing.final
-class OrderRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class OrderRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLUSTER_FIELD_NUMBER: builtins.int
-    NODE_FIELD_NUMBER: builtins.int
-    NODE_UUID_FIELD_NUMBER: builtins.int
-    TERM_FIELD_NUMBER: builtins.int
-    DIRECTORY_FIELD_NUMBER: builtins.int
-    CREATE_FIELD_NUMBER: builtins.int
-    DELETE_FIELD_NUMBER: builtins.int
-    CHANGE_FIELD_NUMBER: builtins.int
-    TRANSFER_FIELD_NUMBER: builtins.int
-    PAUSE_FIELD_NUMBER: builtins.int
-    RESUME_FIELD_NUMBER: builtins.int
-    cluster: builtins.bytes
-    node: builtins.int
-    node_uuid: builtins.bytes
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    NODE_UUID_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    CREATE_FIELD_NUMBER: _builtins.int
+    DELETE_FIELD_NUMBER: _builtins.int
+    CHANGE_FIELD_NUMBER: _builtins.int
+    TRANSFER_FIELD_NUMBER: _builtins.int
+    PAUSE_FIELD_NUMBER: _builtins.int
+    RESUME_FIELD_NUMBER: _builtins.int
+    cluster: _builtins.bytes
+    node: _builtins.int
+    node_uuid: _builtins.bytes
     """The target's data directory. A node with a different one rejects the order."""
-    term: builtins.int
+    term: _builtins.int
     """The term of group 0's leader. A node rejects a term below one that it has seen."""
-    @property
-    def directory(self) -> global___Directory: ...
-    @property
-    def create(self) -> global___CreateReplica: ...
-    @property
-    def delete(self) -> global___DeleteReplica: ...
-    @property
-    def change(self) -> global___ChangeMembers: ...
-    @property
-    def transfer(self) -> global___TransferLeadership: ...
-    @property
-    def pause(self) -> global___PauseSteps: ...
-    @property
-    def resume(self) -> global___ResumeSteps: ...
+    @_builtins.property
+    def directory(self) -> Global___Directory: ...
+    @_builtins.property
+    def create(self) -> Global___CreateReplica: ...
+    @_builtins.property
+    def delete(self) -> Global___DeleteReplica: ...
+    @_builtins.property
+    def change(self) -> Global___ChangeMembers: ...
+    @_builtins.property
+    def transfer(self) -> Global___TransferLeadership: ...
+    @_builtins.property
+    def pause(self) -> Global___PauseSteps: ...
+    @_builtins.property
+    def resume(self) -> Global___ResumeSteps: ...
     def __init__(
         self,
         *,
-        cluster: builtins.bytes = ...,
-        node: builtins.int = ...,
-        node_uuid: builtins.bytes = ...,
-        term: builtins.int = ...,
-        directory: global___Directory | None = ...,
-        create: global___CreateReplica | None = ...,
-        delete: global___DeleteReplica | None = ...,
-        change: global___ChangeMembers | None = ...,
-        transfer: global___TransferLeadership | None = ...,
-        pause: global___PauseSteps | None = ...,
-        resume: global___ResumeSteps | None = ...,
+        cluster: _builtins.bytes = ...,
+        node: _builtins.int = ...,
+        node_uuid: _builtins.bytes = ...,
+        term: _builtins.int = ...,
+        directory: Global___Directory | None = ...,
+        create: Global___CreateReplica | None = ...,
+        delete: Global___DeleteReplica | None = ...,
+        change: Global___ChangeMembers | None = ...,
+        transfer: Global___TransferLeadership | None = ...,
+        pause: Global___PauseSteps | None = ...,
+        resume: Global___ResumeSteps | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["change", b"change", "create", b"create", "delete", b"delete", "directory", b"directory", "kind", b"kind", "pause", b"pause", "resume", b"resume", "transfer", b"transfer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["change", b"change", "cluster", b"cluster", "create", b"create", "delete", b"delete", "directory", b"directory", "kind", b"kind", "node", b"node", "node_uuid", b"node_uuid", "pause", b"pause", "resume", b"resume", "term", b"term", "transfer", b"transfer"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["directory", "create", "delete", "change", "transfer", "pause", "resume"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "create", b"create", "delete", b"delete", "directory", b"directory", "kind", b"kind", "pause", b"pause", "resume", b"resume", "transfer", b"transfer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change", b"change", "cluster", b"cluster", "create", b"create", "delete", b"delete", "directory", b"directory", "kind", b"kind", "node", b"node", "node_uuid", b"node_uuid", "pause", b"pause", "resume", b"resume", "term", b"term", "transfer", b"transfer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["directory", "create", "delete", "change", "transfer", "pause", "resume"]  # noqa: Y015
+    _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
-global___OrderRequest = OrderRequest
+Global___OrderRequest: _TypeAlias = OrderRequest  # noqa: Y015
 
-@typing.final
-class PauseSteps(google.protobuf.message.Message):
+@_typing.final
+class PauseSteps(_message.Message):
     """Pauses a group at its leader for a consistent backup (a cut). The group accepts no contributions until it is told to
     resume, or for a few seconds.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    CUT_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    cut: builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    CUT_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    cut: _builtins.int
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        cut: builtins.int = ...,
+        group: _builtins.int = ...,
+        cut: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cut", b"cut", "group", b"group"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cut", b"cut", "group", b"group"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PauseSteps = PauseSteps
+Global___PauseSteps: _TypeAlias = PauseSteps  # noqa: Y015
 
-@typing.final
-class ResumeSteps(google.protobuf.message.Message):
+@_typing.final
+class ResumeSteps(_message.Message):
     """Rejected if the group has not stayed paused since PauseSteps."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    CUT_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    cut: builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    CUT_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    cut: _builtins.int
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        cut: builtins.int = ...,
+        group: _builtins.int = ...,
+        cut: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cut", b"cut", "group", b"group"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cut", b"cut", "group", b"group"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ResumeSteps = ResumeSteps
+Global___ResumeSteps: _TypeAlias = ResumeSteps  # noqa: Y015
 
-@typing.final
-class ModelVersion(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ModelVersion(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    version: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    version: _builtins.int
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        version: builtins.int = ...,
+        model: _builtins.int = ...,
+        version: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["model", b"model", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["model", b"model", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ModelVersion = ModelVersion
+Global___ModelVersion: _TypeAlias = ModelVersion  # noqa: Y015
 
-@typing.final
-class OrderResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class OrderResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LEADER_NODE_FIELD_NUMBER: builtins.int
-    TERM_FIELD_NUMBER: builtins.int
-    VERSIONS_FIELD_NUMBER: builtins.int
-    leader_node: builtins.int
-    term: builtins.int
-    @property
-    def versions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ModelVersion]:
+    LEADER_NODE_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    VERSIONS_FIELD_NUMBER: _builtins.int
+    leader_node: _builtins.int
+    term: _builtins.int
+    @_builtins.property
+    def versions(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelVersion]:
         """For a paused group: the highest block version of each model."""
 
     def __init__(
         self,
         *,
-        leader_node: builtins.int = ...,
-        term: builtins.int = ...,
-        versions: collections.abc.Iterable[global___ModelVersion] | None = ...,
+        leader_node: _builtins.int = ...,
+        term: _builtins.int = ...,
+        versions: _abc.Iterable[Global___ModelVersion] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["leader_node", b"leader_node", "term", b"term", "versions", b"versions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leader_node", b"leader_node", "term", b"term", "versions", b"versions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___OrderResponse = OrderResponse
+Global___OrderResponse: _TypeAlias = OrderResponse  # noqa: Y015
 
-@typing.final
-class StatusRequest(google.protobuf.message.Message):
+@_typing.final
+class StatusRequest(_message.Message):
     """---- status
     `brief` omits models, counters and gauges. `picture` includes gauges, progress and incidents even with `brief`.
     `model` limits the blocks to that model.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BLOCKS_FIELD_NUMBER: builtins.int
-    BRIEF_FIELD_NUMBER: builtins.int
-    PICTURE_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    JOBS_FIELD_NUMBER: builtins.int
-    blocks: builtins.bool
-    brief: builtins.bool
-    picture: builtins.bool
-    model: builtins.int
-    @property
-    def jobs(self) -> global___JobsRequest: ...
+    BLOCKS_FIELD_NUMBER: _builtins.int
+    BRIEF_FIELD_NUMBER: _builtins.int
+    PICTURE_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    JOBS_FIELD_NUMBER: _builtins.int
+    blocks: _builtins.bool
+    brief: _builtins.bool
+    picture: _builtins.bool
+    model: _builtins.int
+    @_builtins.property
+    def jobs(self) -> Global___JobsRequest: ...
     def __init__(
         self,
         *,
-        blocks: builtins.bool = ...,
-        brief: builtins.bool = ...,
-        picture: builtins.bool = ...,
-        model: builtins.int = ...,
-        jobs: global___JobsRequest | None = ...,
+        blocks: _builtins.bool = ...,
+        brief: _builtins.bool = ...,
+        picture: _builtins.bool = ...,
+        model: _builtins.int = ...,
+        jobs: Global___JobsRequest | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["jobs", b"jobs"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "brief", b"brief", "jobs", b"jobs", "model", b"model", "picture", b"picture"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["jobs", b"jobs"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "brief", b"brief", "jobs", b"jobs", "model", b"model", "picture", b"picture"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___StatusRequest = StatusRequest
+Global___StatusRequest: _TypeAlias = StatusRequest  # noqa: Y015
 
-@typing.final
-class JobsRequest(google.protobuf.message.Message):
+@_typing.final
+class JobsRequest(_message.Message):
     """Requests the jobs, or only that of `StatusRequest.model`, each with its worst `ranks` ranks."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RANKS_FIELD_NUMBER: builtins.int
-    CURVES_FIELD_NUMBER: builtins.int
-    ranks: builtins.int
-    curves: builtins.bool
+    RANKS_FIELD_NUMBER: _builtins.int
+    CURVES_FIELD_NUMBER: _builtins.int
+    ranks: _builtins.int
+    curves: _builtins.bool
     def __init__(
         self,
         *,
-        ranks: builtins.int = ...,
-        curves: builtins.bool = ...,
+        ranks: _builtins.int = ...,
+        curves: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["curves", b"curves", "ranks", b"ranks"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["curves", b"curves", "ranks", b"ranks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___JobsRequest = JobsRequest
+Global___JobsRequest: _TypeAlias = JobsRequest  # noqa: Y015
 
-@typing.final
-class RankRow(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RankRow(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RANK_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    HOST_FIELD_NUMBER: builtins.int
-    DEVICE_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    SINCE_PUSH_S_FIELD_NUMBER: builtins.int
-    RESTARTS_FIELD_NUMBER: builtins.int
-    WAITED_S_FIELD_NUMBER: builtins.int
-    WAITED_SHARE_FIELD_NUMBER: builtins.int
-    TIMES_FIELD_NUMBER: builtins.int
-    rank: builtins.int
-    state: builtins.str
+    RANK_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    DEVICE_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    SINCE_PUSH_S_FIELD_NUMBER: _builtins.int
+    RESTARTS_FIELD_NUMBER: _builtins.int
+    WAITED_S_FIELD_NUMBER: _builtins.int
+    WAITED_SHARE_FIELD_NUMBER: _builtins.int
+    TIMES_FIELD_NUMBER: _builtins.int
+    rank: _builtins.int
+    state: _builtins.str
     """"computing", "exchanging", "silent", "connected", "lost", "left" or "absent"."""
-    host: builtins.str
-    device: builtins.str
-    step: builtins.int
-    since_push_s: builtins.float
-    restarts: builtins.int
-    waited_s: builtins.float
+    host: _builtins.str
+    device: _builtins.str
+    step: _builtins.int
+    since_push_s: _builtins.float
+    restarts: _builtins.int
+    waited_s: _builtins.float
     """How long the other ranks have recently waited for this one per step."""
-    waited_share: builtins.float
+    waited_share: _builtins.float
     """That time as a share of the step."""
-    @property
-    def times(self) -> global___StepTimes: ...
+    @_builtins.property
+    def times(self) -> Global___StepTimes: ...
     def __init__(
         self,
         *,
-        rank: builtins.int = ...,
-        state: builtins.str = ...,
-        host: builtins.str = ...,
-        device: builtins.str = ...,
-        step: builtins.int | None = ...,
-        since_push_s: builtins.float | None = ...,
-        restarts: builtins.int = ...,
-        waited_s: builtins.float = ...,
-        waited_share: builtins.float = ...,
-        times: global___StepTimes | None = ...,
+        rank: _builtins.int = ...,
+        state: _builtins.str = ...,
+        host: _builtins.str = ...,
+        device: _builtins.str = ...,
+        step: _builtins.int | None = ...,
+        since_push_s: _builtins.float | None = ...,
+        restarts: _builtins.int = ...,
+        waited_s: _builtins.float = ...,
+        waited_share: _builtins.float = ...,
+        times: Global___StepTimes | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_since_push_s", b"_since_push_s", "_step", b"_step", "since_push_s", b"since_push_s", "step", b"step", "times", b"times"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_since_push_s", b"_since_push_s", "_step", b"_step", "device", b"device", "host", b"host", "rank", b"rank", "restarts", b"restarts", "since_push_s", b"since_push_s", "state", b"state", "step", b"step", "times", b"times", "waited_s", b"waited_s", "waited_share", b"waited_share"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_since_push_s", b"_since_push_s"]) -> typing.Literal["since_push_s"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_step", b"_step"]) -> typing.Literal["step"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_since_push_s", b"_since_push_s", "_step", b"_step", "since_push_s", b"since_push_s", "step", b"step", "times", b"times"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_since_push_s", b"_since_push_s", "_step", b"_step", "device", b"device", "host", b"host", "rank", b"rank", "restarts", b"restarts", "since_push_s", b"since_push_s", "state", b"state", "step", b"step", "times", b"times", "waited_s", b"waited_s", "waited_share", b"waited_share"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__since_push_s: _TypeAlias = _typing.Literal["since_push_s"]  # noqa: Y015
+    _WhichOneofArgType__since_push_s: _TypeAlias = _typing.Literal["_since_push_s", b"_since_push_s"]  # noqa: Y015
+    _WhichOneofReturnType__step: _TypeAlias = _typing.Literal["step"]  # noqa: Y015
+    _WhichOneofArgType__step: _TypeAlias = _typing.Literal["_step", b"_step"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__since_push_s) -> _WhichOneofReturnType__since_push_s | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__step) -> _WhichOneofReturnType__step | None: ...
 
-global___RankRow = RankRow
+Global___RankRow: _TypeAlias = RankRow  # noqa: Y015
 
-@typing.final
-class CurvePoint(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CurvePoint(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STEP_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    step: builtins.int
-    value: builtins.float
+    STEP_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    step: _builtins.int
+    value: _builtins.float
     def __init__(
         self,
         *,
-        step: builtins.int = ...,
-        value: builtins.float = ...,
+        step: _builtins.int = ...,
+        value: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["step", b"step", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["step", b"step", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CurvePoint = CurvePoint
+Global___CurvePoint: _TypeAlias = CurvePoint  # noqa: Y015
 
-@typing.final
-class Scalar(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class Scalar(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    CURVE_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    step: builtins.int
-    value: builtins.float
-    @property
-    def curve(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___CurvePoint]: ...
+    NAME_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    CURVE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    step: _builtins.int
+    value: _builtins.float
+    @_builtins.property
+    def curve(self) -> _containers.RepeatedCompositeFieldContainer[Global___CurvePoint]: ...
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        step: builtins.int = ...,
-        value: builtins.float = ...,
-        curve: collections.abc.Iterable[global___CurvePoint] | None = ...,
+        name: _builtins.str = ...,
+        step: _builtins.int = ...,
+        value: _builtins.float = ...,
+        curve: _abc.Iterable[Global___CurvePoint] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["curve", b"curve", "name", b"name", "step", b"step", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["curve", b"curve", "name", b"name", "step", b"step", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Scalar = Scalar
+Global___Scalar: _TypeAlias = Scalar  # noqa: Y015
 
-@typing.final
-class JobEvent(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class JobEvent(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    AGO_S_FIELD_NUMBER: builtins.int
-    TEXT_FIELD_NUMBER: builtins.int
-    ago_s: builtins.float
-    text: builtins.str
+    AGO_S_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    ago_s: _builtins.float
+    text: _builtins.str
     def __init__(
         self,
         *,
-        ago_s: builtins.float = ...,
-        text: builtins.str = ...,
+        ago_s: _builtins.float = ...,
+        text: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ago_s", b"ago_s", "text", b"text"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ago_s", b"ago_s", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___JobEvent = JobEvent
+Global___JobEvent: _TypeAlias = JobEvent  # noqa: Y015
 
-@typing.final
-class JobReport(google.protobuf.message.Message):
+@_typing.final
+class JobReport(_message.Message):
     """The workers of one model, according to their reports."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    MODE_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    STEPS_PER_S_FIELD_NUMBER: builtins.int
-    WORKERS_FIELD_NUMBER: builtins.int
-    RANK_COUNT_FIELD_NUMBER: builtins.int
-    SILENT_FIELD_NUMBER: builtins.int
-    LOST_FIELD_NUMBER: builtins.int
-    TIMES_FIELD_NUMBER: builtins.int
-    QUICK_TIMES_FIELD_NUMBER: builtins.int
-    WAITED_MEDIAN_S_FIELD_NUMBER: builtins.int
-    STUCK_S_FIELD_NUMBER: builtins.int
-    IDLE_S_FIELD_NUMBER: builtins.int
-    RANKS_FIELD_NUMBER: builtins.int
-    SCALARS_FIELD_NUMBER: builtins.int
-    EVENTS_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    name: builtins.str
-    mode: builtins.str
-    step: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    MODE_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    STEPS_PER_S_FIELD_NUMBER: _builtins.int
+    WORKERS_FIELD_NUMBER: _builtins.int
+    RANK_COUNT_FIELD_NUMBER: _builtins.int
+    SILENT_FIELD_NUMBER: _builtins.int
+    LOST_FIELD_NUMBER: _builtins.int
+    TIMES_FIELD_NUMBER: _builtins.int
+    QUICK_TIMES_FIELD_NUMBER: _builtins.int
+    WAITED_MEDIAN_S_FIELD_NUMBER: _builtins.int
+    STUCK_S_FIELD_NUMBER: _builtins.int
+    IDLE_S_FIELD_NUMBER: _builtins.int
+    RANKS_FIELD_NUMBER: _builtins.int
+    SCALARS_FIELD_NUMBER: _builtins.int
+    EVENTS_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    name: _builtins.str
+    mode: _builtins.str
+    step: _builtins.int
     """The highest step of any rank."""
-    steps_per_s: builtins.float
+    steps_per_s: _builtins.float
     """The mean over the ranks."""
-    workers: builtins.int
+    workers: _builtins.int
     """The number of held ranks."""
-    rank_count: builtins.int
-    silent: builtins.int
+    rank_count: _builtins.int
+    silent: _builtins.int
     """The number of ranks in this state, as is `lost`."""
-    lost: builtins.int
-    waited_median_s: builtins.float
-    stuck_s: builtins.float
+    lost: _builtins.int
+    waited_median_s: _builtins.float
+    stuck_s: _builtins.float
     """How long a rank has waited for its step, if that is unusually long. Otherwise 0."""
-    idle_s: builtins.float
+    idle_s: _builtins.float
     """The time since any rank pushed, if that is unusually long. Otherwise 0."""
-    @property
-    def times(self) -> global___StepTimes:
+    @_builtins.property
+    def times(self) -> Global___StepTimes:
         """The mean over the ranks."""
 
-    @property
-    def quick_times(self) -> global___StepTimes:
+    @_builtins.property
+    def quick_times(self) -> Global___StepTimes:
         """The times of a quick rank, with which the others are compared."""
 
-    @property
-    def ranks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RankRow]:
+    @_builtins.property
+    def ranks(self) -> _containers.RepeatedCompositeFieldContainer[Global___RankRow]:
         """The worst ranks first."""
 
-    @property
-    def scalars(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Scalar]: ...
-    @property
-    def events(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___JobEvent]:
+    @_builtins.property
+    def scalars(self) -> _containers.RepeatedCompositeFieldContainer[Global___Scalar]: ...
+    @_builtins.property
+    def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobEvent]:
         """The newest first."""
 
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        name: builtins.str = ...,
-        mode: builtins.str = ...,
-        step: builtins.int | None = ...,
-        steps_per_s: builtins.float | None = ...,
-        workers: builtins.int = ...,
-        rank_count: builtins.int = ...,
-        silent: builtins.int = ...,
-        lost: builtins.int = ...,
-        times: global___StepTimes | None = ...,
-        quick_times: global___StepTimes | None = ...,
-        waited_median_s: builtins.float = ...,
-        stuck_s: builtins.float = ...,
-        idle_s: builtins.float = ...,
-        ranks: collections.abc.Iterable[global___RankRow] | None = ...,
-        scalars: collections.abc.Iterable[global___Scalar] | None = ...,
-        events: collections.abc.Iterable[global___JobEvent] | None = ...,
+        model: _builtins.int = ...,
+        name: _builtins.str = ...,
+        mode: _builtins.str = ...,
+        step: _builtins.int | None = ...,
+        steps_per_s: _builtins.float | None = ...,
+        workers: _builtins.int = ...,
+        rank_count: _builtins.int = ...,
+        silent: _builtins.int = ...,
+        lost: _builtins.int = ...,
+        times: Global___StepTimes | None = ...,
+        quick_times: Global___StepTimes | None = ...,
+        waited_median_s: _builtins.float = ...,
+        stuck_s: _builtins.float = ...,
+        idle_s: _builtins.float = ...,
+        ranks: _abc.Iterable[Global___RankRow] | None = ...,
+        scalars: _abc.Iterable[Global___Scalar] | None = ...,
+        events: _abc.Iterable[Global___JobEvent] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_step", b"_step", "_steps_per_s", b"_steps_per_s", "quick_times", b"quick_times", "step", b"step", "steps_per_s", b"steps_per_s", "times", b"times"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_step", b"_step", "_steps_per_s", b"_steps_per_s", "events", b"events", "idle_s", b"idle_s", "lost", b"lost", "mode", b"mode", "model", b"model", "name", b"name", "quick_times", b"quick_times", "rank_count", b"rank_count", "ranks", b"ranks", "scalars", b"scalars", "silent", b"silent", "step", b"step", "steps_per_s", b"steps_per_s", "stuck_s", b"stuck_s", "times", b"times", "waited_median_s", b"waited_median_s", "workers", b"workers"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_step", b"_step"]) -> typing.Literal["step"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_steps_per_s", b"_steps_per_s"]) -> typing.Literal["steps_per_s"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_step", b"_step", "_steps_per_s", b"_steps_per_s", "quick_times", b"quick_times", "step", b"step", "steps_per_s", b"steps_per_s", "times", b"times"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_step", b"_step", "_steps_per_s", b"_steps_per_s", "events", b"events", "idle_s", b"idle_s", "lost", b"lost", "mode", b"mode", "model", b"model", "name", b"name", "quick_times", b"quick_times", "rank_count", b"rank_count", "ranks", b"ranks", "scalars", b"scalars", "silent", b"silent", "step", b"step", "steps_per_s", b"steps_per_s", "stuck_s", b"stuck_s", "times", b"times", "waited_median_s", b"waited_median_s", "workers", b"workers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__step: _TypeAlias = _typing.Literal["step"]  # noqa: Y015
+    _WhichOneofArgType__step: _TypeAlias = _typing.Literal["_step", b"_step"]  # noqa: Y015
+    _WhichOneofReturnType__steps_per_s: _TypeAlias = _typing.Literal["steps_per_s"]  # noqa: Y015
+    _WhichOneofArgType__steps_per_s: _TypeAlias = _typing.Literal["_steps_per_s", b"_steps_per_s"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__step) -> _WhichOneofReturnType__step | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__steps_per_s) -> _WhichOneofReturnType__steps_per_s | None: ...
 
-global___JobReport = JobReport
+Global___JobReport: _TypeAlias = JobReport  # noqa: Y015
 
-@typing.final
-class BlockState(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class BlockState(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    BLOCK_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    DIGEST_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    block: builtins.int
-    version: builtins.int
-    digest: builtins.str
+    MODEL_FIELD_NUMBER: _builtins.int
+    BLOCK_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    block: _builtins.int
+    version: _builtins.int
+    digest: _builtins.str
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        block: builtins.int = ...,
-        version: builtins.int = ...,
-        digest: builtins.str = ...,
+        model: _builtins.int = ...,
+        block: _builtins.int = ...,
+        version: _builtins.int = ...,
+        digest: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["block", b"block", "digest", b"digest", "model", b"model", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block", b"block", "digest", b"digest", "model", b"model", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___BlockState = BlockState
+Global___BlockState: _TypeAlias = BlockState  # noqa: Y015
 
-@typing.final
-class GroupLoad(google.protobuf.message.Message):
+@_typing.final
+class GroupLoad(_message.Message):
     """The client traffic that a replica has served. Byte counts are the encoded sizes of the values."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PUSHES_FIELD_NUMBER: builtins.int
-    PUSHED_BYTES_FIELD_NUMBER: builtins.int
-    RETURNED_BYTES_FIELD_NUMBER: builtins.int
-    PULLS_FIELD_NUMBER: builtins.int
-    PULLED_BYTES_FIELD_NUMBER: builtins.int
-    PUSHES_PER_S_FIELD_NUMBER: builtins.int
-    PUSHED_BYTES_PER_S_FIELD_NUMBER: builtins.int
-    RETURNED_BYTES_PER_S_FIELD_NUMBER: builtins.int
-    PULLS_PER_S_FIELD_NUMBER: builtins.int
-    PULLED_BYTES_PER_S_FIELD_NUMBER: builtins.int
-    pushes: builtins.int
+    PUSHES_FIELD_NUMBER: _builtins.int
+    PUSHED_BYTES_FIELD_NUMBER: _builtins.int
+    RETURNED_BYTES_FIELD_NUMBER: _builtins.int
+    PULLS_FIELD_NUMBER: _builtins.int
+    PULLED_BYTES_FIELD_NUMBER: _builtins.int
+    PUSHES_PER_S_FIELD_NUMBER: _builtins.int
+    PUSHED_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    RETURNED_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    PULLS_PER_S_FIELD_NUMBER: _builtins.int
+    PULLED_BYTES_PER_S_FIELD_NUMBER: _builtins.int
+    pushes: _builtins.int
     """The number of blocks received on push streams since the process started."""
-    pushed_bytes: builtins.int
-    returned_bytes: builtins.int
+    pushed_bytes: _builtins.int
+    returned_bytes: _builtins.int
     """The size of the updated blocks that were returned on push streams."""
-    pulls: builtins.int
+    pulls: _builtins.int
     """The number of blocks that were sent in response to pulls."""
-    pulled_bytes: builtins.int
-    pushes_per_s: builtins.float
+    pulled_bytes: _builtins.int
+    pushes_per_s: _builtins.float
     """This rate and the following ones are averages over the last ten seconds."""
-    pushed_bytes_per_s: builtins.float
-    returned_bytes_per_s: builtins.float
-    pulls_per_s: builtins.float
-    pulled_bytes_per_s: builtins.float
+    pushed_bytes_per_s: _builtins.float
+    returned_bytes_per_s: _builtins.float
+    pulls_per_s: _builtins.float
+    pulled_bytes_per_s: _builtins.float
     def __init__(
         self,
         *,
-        pushes: builtins.int = ...,
-        pushed_bytes: builtins.int = ...,
-        returned_bytes: builtins.int = ...,
-        pulls: builtins.int = ...,
-        pulled_bytes: builtins.int = ...,
-        pushes_per_s: builtins.float = ...,
-        pushed_bytes_per_s: builtins.float = ...,
-        returned_bytes_per_s: builtins.float = ...,
-        pulls_per_s: builtins.float = ...,
-        pulled_bytes_per_s: builtins.float = ...,
+        pushes: _builtins.int = ...,
+        pushed_bytes: _builtins.int = ...,
+        returned_bytes: _builtins.int = ...,
+        pulls: _builtins.int = ...,
+        pulled_bytes: _builtins.int = ...,
+        pushes_per_s: _builtins.float = ...,
+        pushed_bytes_per_s: _builtins.float = ...,
+        returned_bytes_per_s: _builtins.float = ...,
+        pulls_per_s: _builtins.float = ...,
+        pulled_bytes_per_s: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["pulled_bytes", b"pulled_bytes", "pulled_bytes_per_s", b"pulled_bytes_per_s", "pulls", b"pulls", "pulls_per_s", b"pulls_per_s", "pushed_bytes", b"pushed_bytes", "pushed_bytes_per_s", b"pushed_bytes_per_s", "pushes", b"pushes", "pushes_per_s", b"pushes_per_s", "returned_bytes", b"returned_bytes", "returned_bytes_per_s", b"returned_bytes_per_s"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pulled_bytes", b"pulled_bytes", "pulled_bytes_per_s", b"pulled_bytes_per_s", "pulls", b"pulls", "pulls_per_s", b"pulls_per_s", "pushed_bytes", b"pushed_bytes", "pushed_bytes_per_s", b"pushed_bytes_per_s", "pushes", b"pushes", "pushes_per_s", b"pushes_per_s", "returned_bytes", b"returned_bytes", "returned_bytes_per_s", b"returned_bytes_per_s"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GroupLoad = GroupLoad
+Global___GroupLoad: _TypeAlias = GroupLoad  # noqa: Y015
 
-@typing.final
-class GroupState(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GroupState(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    REPLICA_FIELD_NUMBER: builtins.int
-    ROLE_FIELD_NUMBER: builtins.int
-    TERM_FIELD_NUMBER: builtins.int
-    LEADER_NODE_FIELD_NUMBER: builtins.int
-    COMMIT_INDEX_FIELD_NUMBER: builtins.int
-    APPLIED_INDEX_FIELD_NUMBER: builtins.int
-    LAST_INDEX_FIELD_NUMBER: builtins.int
-    SNAPSHOT_INDEX_FIELD_NUMBER: builtins.int
-    FLUSHED_INDEX_FIELD_NUMBER: builtins.int
-    PROBLEM_FIELD_NUMBER: builtins.int
-    STATE_BYTES_FIELD_NUMBER: builtins.int
-    BLOCKS_FIELD_NUMBER: builtins.int
-    FIRST_INDEX_FIELD_NUMBER: builtins.int
-    LAST_TERM_FIELD_NUMBER: builtins.int
-    MEMBERS_FIELD_NUMBER: builtins.int
-    CONFIGURATION_INDEX_FIELD_NUMBER: builtins.int
-    JOINT_FIELD_NUMBER: builtins.int
-    NEXT_REPLICA_FIELD_NUMBER: builtins.int
-    LEADER_REPLICA_FIELD_NUMBER: builtins.int
-    TRANSFEREE_FIELD_NUMBER: builtins.int
-    QUIESCED_FIELD_NUMBER: builtins.int
-    FORGETFUL_FIELD_NUMBER: builtins.int
-    STORAGE_STALLED_FIELD_NUMBER: builtins.int
-    REMOVED_FIELD_NUMBER: builtins.int
-    SERVING_FIELD_NUMBER: builtins.int
-    CONFIGURATION_FIELD_NUMBER: builtins.int
-    DISTRUSTED_FIELD_NUMBER: builtins.int
-    BLOCK_COUNT_FIELD_NUMBER: builtins.int
-    WEIGHT_BYTES_FIELD_NUMBER: builtins.int
-    LOAD_FIELD_NUMBER: builtins.int
-    TABLES_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    replica: builtins.int
-    role: builtins.str
-    term: builtins.int
-    leader_node: builtins.int
-    commit_index: builtins.int
-    applied_index: builtins.int
-    last_index: builtins.int
-    snapshot_index: builtins.int
-    flushed_index: builtins.int
-    problem: builtins.str
+    GROUP_FIELD_NUMBER: _builtins.int
+    REPLICA_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    TERM_FIELD_NUMBER: _builtins.int
+    LEADER_NODE_FIELD_NUMBER: _builtins.int
+    COMMIT_INDEX_FIELD_NUMBER: _builtins.int
+    APPLIED_INDEX_FIELD_NUMBER: _builtins.int
+    LAST_INDEX_FIELD_NUMBER: _builtins.int
+    SNAPSHOT_INDEX_FIELD_NUMBER: _builtins.int
+    FLUSHED_INDEX_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    STATE_BYTES_FIELD_NUMBER: _builtins.int
+    BLOCKS_FIELD_NUMBER: _builtins.int
+    FIRST_INDEX_FIELD_NUMBER: _builtins.int
+    LAST_TERM_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    CONFIGURATION_INDEX_FIELD_NUMBER: _builtins.int
+    JOINT_FIELD_NUMBER: _builtins.int
+    NEXT_REPLICA_FIELD_NUMBER: _builtins.int
+    LEADER_REPLICA_FIELD_NUMBER: _builtins.int
+    TRANSFEREE_FIELD_NUMBER: _builtins.int
+    QUIESCED_FIELD_NUMBER: _builtins.int
+    FORGETFUL_FIELD_NUMBER: _builtins.int
+    STORAGE_STALLED_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
+    SERVING_FIELD_NUMBER: _builtins.int
+    CONFIGURATION_FIELD_NUMBER: _builtins.int
+    DISTRUSTED_FIELD_NUMBER: _builtins.int
+    BLOCK_COUNT_FIELD_NUMBER: _builtins.int
+    WEIGHT_BYTES_FIELD_NUMBER: _builtins.int
+    LOAD_FIELD_NUMBER: _builtins.int
+    TABLES_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    replica: _builtins.int
+    role: _builtins.str
+    term: _builtins.int
+    leader_node: _builtins.int
+    commit_index: _builtins.int
+    applied_index: _builtins.int
+    last_index: _builtins.int
+    snapshot_index: _builtins.int
+    flushed_index: _builtins.int
+    problem: _builtins.str
     """Why this replica is not running, or an alarm. Empty if it is healthy."""
-    state_bytes: builtins.int
-    first_index: builtins.int
-    last_term: builtins.int
-    configuration_index: builtins.int
-    joint: builtins.bool
-    next_replica: builtins.int
-    leader_replica: builtins.int
-    transferee: builtins.int
+    state_bytes: _builtins.int
+    first_index: _builtins.int
+    last_term: _builtins.int
+    configuration_index: _builtins.int
+    joint: _builtins.bool
+    next_replica: _builtins.int
+    leader_replica: _builtins.int
+    transferee: _builtins.int
     """The target of a leadership transfer."""
-    quiesced: builtins.bool
-    forgetful: builtins.bool
-    storage_stalled: builtins.bool
-    removed: builtins.bool
-    serving: builtins.bool
+    quiesced: _builtins.bool
+    forgetful: _builtins.bool
+    storage_stalled: _builtins.bool
+    removed: _builtins.bool
+    serving: _builtins.bool
     """The replica is the leader and has applied the no-op entry that starts its term."""
-    configuration: builtins.bytes
+    configuration: _builtins.bytes
     """Encoded by consensus/core/configuration.py."""
-    distrusted: builtins.str
+    distrusted: _builtins.str
     """Why the replica's state is wrong. It neither leads nor serves until it is rebuilt."""
-    block_count: builtins.int
+    block_count: _builtins.int
     """The number of blocks that this replica holds, across all models."""
-    weight_bytes: builtins.int
+    weight_bytes: _builtins.int
     """The size of one version of those blocks as fp32."""
-    @property
-    def blocks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___BlockState]: ...
-    @property
-    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___GroupMember]:
+    @_builtins.property
+    def blocks(self) -> _containers.RepeatedCompositeFieldContainer[Global___BlockState]: ...
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupMember]:
         """The members of this replica's active configuration, committed or not."""
 
-    @property
-    def load(self) -> global___GroupLoad: ...
-    @property
-    def tables(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TableState]: ...
+    @_builtins.property
+    def load(self) -> Global___GroupLoad: ...
+    @_builtins.property
+    def tables(self) -> _containers.RepeatedCompositeFieldContainer[Global___TableState]: ...
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        replica: builtins.int = ...,
-        role: builtins.str = ...,
-        term: builtins.int = ...,
-        leader_node: builtins.int = ...,
-        commit_index: builtins.int = ...,
-        applied_index: builtins.int = ...,
-        last_index: builtins.int = ...,
-        snapshot_index: builtins.int = ...,
-        flushed_index: builtins.int = ...,
-        problem: builtins.str = ...,
-        state_bytes: builtins.int = ...,
-        blocks: collections.abc.Iterable[global___BlockState] | None = ...,
-        first_index: builtins.int = ...,
-        last_term: builtins.int = ...,
-        members: collections.abc.Iterable[global___GroupMember] | None = ...,
-        configuration_index: builtins.int = ...,
-        joint: builtins.bool = ...,
-        next_replica: builtins.int = ...,
-        leader_replica: builtins.int = ...,
-        transferee: builtins.int = ...,
-        quiesced: builtins.bool = ...,
-        forgetful: builtins.bool = ...,
-        storage_stalled: builtins.bool = ...,
-        removed: builtins.bool = ...,
-        serving: builtins.bool = ...,
-        configuration: builtins.bytes = ...,
-        distrusted: builtins.str = ...,
-        block_count: builtins.int = ...,
-        weight_bytes: builtins.int = ...,
-        load: global___GroupLoad | None = ...,
-        tables: collections.abc.Iterable[global___TableState] | None = ...,
+        group: _builtins.int = ...,
+        replica: _builtins.int = ...,
+        role: _builtins.str = ...,
+        term: _builtins.int = ...,
+        leader_node: _builtins.int = ...,
+        commit_index: _builtins.int = ...,
+        applied_index: _builtins.int = ...,
+        last_index: _builtins.int = ...,
+        snapshot_index: _builtins.int = ...,
+        flushed_index: _builtins.int = ...,
+        problem: _builtins.str = ...,
+        state_bytes: _builtins.int = ...,
+        blocks: _abc.Iterable[Global___BlockState] | None = ...,
+        first_index: _builtins.int = ...,
+        last_term: _builtins.int = ...,
+        members: _abc.Iterable[Global___GroupMember] | None = ...,
+        configuration_index: _builtins.int = ...,
+        joint: _builtins.bool = ...,
+        next_replica: _builtins.int = ...,
+        leader_replica: _builtins.int = ...,
+        transferee: _builtins.int = ...,
+        quiesced: _builtins.bool = ...,
+        forgetful: _builtins.bool = ...,
+        storage_stalled: _builtins.bool = ...,
+        removed: _builtins.bool = ...,
+        serving: _builtins.bool = ...,
+        configuration: _builtins.bytes = ...,
+        distrusted: _builtins.str = ...,
+        block_count: _builtins.int = ...,
+        weight_bytes: _builtins.int = ...,
+        load: Global___GroupLoad | None = ...,
+        tables: _abc.Iterable[Global___TableState] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["load", b"load"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["applied_index", b"applied_index", "block_count", b"block_count", "blocks", b"blocks", "commit_index", b"commit_index", "configuration", b"configuration", "configuration_index", b"configuration_index", "distrusted", b"distrusted", "first_index", b"first_index", "flushed_index", b"flushed_index", "forgetful", b"forgetful", "group", b"group", "joint", b"joint", "last_index", b"last_index", "last_term", b"last_term", "leader_node", b"leader_node", "leader_replica", b"leader_replica", "load", b"load", "members", b"members", "next_replica", b"next_replica", "problem", b"problem", "quiesced", b"quiesced", "removed", b"removed", "replica", b"replica", "role", b"role", "serving", b"serving", "snapshot_index", b"snapshot_index", "state_bytes", b"state_bytes", "storage_stalled", b"storage_stalled", "tables", b"tables", "term", b"term", "transferee", b"transferee", "weight_bytes", b"weight_bytes"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["load", b"load"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "block_count", b"block_count", "blocks", b"blocks", "commit_index", b"commit_index", "configuration", b"configuration", "configuration_index", b"configuration_index", "distrusted", b"distrusted", "first_index", b"first_index", "flushed_index", b"flushed_index", "forgetful", b"forgetful", "group", b"group", "joint", b"joint", "last_index", b"last_index", "last_term", b"last_term", "leader_node", b"leader_node", "leader_replica", b"leader_replica", "load", b"load", "members", b"members", "next_replica", b"next_replica", "problem", b"problem", "quiesced", b"quiesced", "removed", b"removed", "replica", b"replica", "role", b"role", "serving", b"serving", "snapshot_index", b"snapshot_index", "state_bytes", b"state_bytes", "storage_stalled", b"storage_stalled", "tables", b"tables", "term", b"term", "transferee", b"transferee", "weight_bytes", b"weight_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GroupState = GroupState
+Global___GroupState: _TypeAlias = GroupState  # noqa: Y015
 
-@typing.final
-class TableState(google.protobuf.message.Message):
+@_typing.final
+class TableState(_message.Message):
     """A replica's part of one table. The counters are replicated state, so they survive restarts."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    MODEL_NAME_FIELD_NUMBER: builtins.int
-    TABLE_FIELD_NUMBER: builtins.int
-    MAX_ROWS_FIELD_NUMBER: builtins.int
-    ROWS_FIELD_NUMBER: builtins.int
-    MEMORY_BYTES_FIELD_NUMBER: builtins.int
-    ADMITTED_FIELD_NUMBER: builtins.int
-    EVICTED_FIELD_NUMBER: builtins.int
-    REJECTED_FIELD_NUMBER: builtins.int
-    FILTERED_FIELD_NUMBER: builtins.int
-    FULL_FIELD_NUMBER: builtins.int
-    OTHER_PARTS_FIELD_NUMBER: builtins.int
-    MEMBERS_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    model_name: builtins.str
-    table: builtins.str
-    max_rows: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    MODEL_NAME_FIELD_NUMBER: _builtins.int
+    TABLE_FIELD_NUMBER: _builtins.int
+    MAX_ROWS_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    ADMITTED_FIELD_NUMBER: _builtins.int
+    EVICTED_FIELD_NUMBER: _builtins.int
+    REJECTED_FIELD_NUMBER: _builtins.int
+    FILTERED_FIELD_NUMBER: _builtins.int
+    FULL_FIELD_NUMBER: _builtins.int
+    OTHER_PARTS_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    model_name: _builtins.str
+    table: _builtins.str
+    max_rows: _builtins.int
     """The row limit of the entire table, across all groups."""
-    rows: builtins.int
-    memory_bytes: builtins.int
-    admitted: builtins.int
-    evicted: builtins.int
-    rejected: builtins.int
+    rows: _builtins.int
+    memory_bytes: _builtins.int
+    admitted: _builtins.int
+    evicted: _builtins.int
+    rejected: _builtins.int
     """The number of gradients that were dropped because the table was full."""
-    filtered: builtins.int
+    filtered: _builtins.int
     """The number of gradients that were dropped because their key had not reached `admit_after`."""
-    full: builtins.bool
-    other_parts: builtins.int
+    full: _builtins.bool
+    other_parts: _builtins.int
     """The number of groups that hold the rest of the table."""
-    @property
-    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___MemberState]:
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberState]:
         """The tables that share this table's storage."""
 
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        model_name: builtins.str = ...,
-        table: builtins.str = ...,
-        max_rows: builtins.int = ...,
-        rows: builtins.int = ...,
-        memory_bytes: builtins.int = ...,
-        admitted: builtins.int = ...,
-        evicted: builtins.int = ...,
-        rejected: builtins.int = ...,
-        filtered: builtins.int = ...,
-        full: builtins.bool = ...,
-        other_parts: builtins.int = ...,
-        members: collections.abc.Iterable[global___MemberState] | None = ...,
+        model: _builtins.int = ...,
+        model_name: _builtins.str = ...,
+        table: _builtins.str = ...,
+        max_rows: _builtins.int = ...,
+        rows: _builtins.int = ...,
+        memory_bytes: _builtins.int = ...,
+        admitted: _builtins.int = ...,
+        evicted: _builtins.int = ...,
+        rejected: _builtins.int = ...,
+        filtered: _builtins.int = ...,
+        full: _builtins.bool = ...,
+        other_parts: _builtins.int = ...,
+        members: _abc.Iterable[Global___MemberState] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["admitted", b"admitted", "evicted", b"evicted", "filtered", b"filtered", "full", b"full", "max_rows", b"max_rows", "members", b"members", "memory_bytes", b"memory_bytes", "model", b"model", "model_name", b"model_name", "other_parts", b"other_parts", "rejected", b"rejected", "rows", b"rows", "table", b"table"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["admitted", b"admitted", "evicted", b"evicted", "filtered", b"filtered", "full", b"full", "max_rows", b"max_rows", "members", b"members", "memory_bytes", b"memory_bytes", "model", b"model", "model_name", b"model_name", "other_parts", b"other_parts", "rejected", b"rejected", "rows", b"rows", "table", b"table"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TableState = TableState
+Global___TableState: _TypeAlias = TableState  # noqa: Y015
 
-@typing.final
-class MemberState(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MemberState(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TABLE_FIELD_NUMBER: builtins.int
-    MAX_ROWS_FIELD_NUMBER: builtins.int
-    ROWS_FIELD_NUMBER: builtins.int
-    table: builtins.str
-    max_rows: builtins.int
-    rows: builtins.int
+    TABLE_FIELD_NUMBER: _builtins.int
+    MAX_ROWS_FIELD_NUMBER: _builtins.int
+    ROWS_FIELD_NUMBER: _builtins.int
+    table: _builtins.str
+    max_rows: _builtins.int
+    rows: _builtins.int
     def __init__(
         self,
         *,
-        table: builtins.str = ...,
-        max_rows: builtins.int = ...,
-        rows: builtins.int = ...,
+        table: _builtins.str = ...,
+        max_rows: _builtins.int = ...,
+        rows: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["max_rows", b"max_rows", "rows", b"rows", "table", b"table"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["max_rows", b"max_rows", "rows", b"rows", "table", b"table"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MemberState = MemberState
+Global___MemberState: _TypeAlias = MemberState  # noqa: Y015
 
-@typing.final
-class ModelState(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ModelState(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    OPEN_FIELD_NUMBER: builtins.int
-    PARAMETERS_FIELD_NUMBER: builtins.int
-    RANKS_FIELD_NUMBER: builtins.int
-    VIEW_FIELD_NUMBER: builtins.int
-    SHARDS_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    name: builtins.str
-    open: builtins.bool
-    parameters: builtins.int
-    view: builtins.int
-    @property
-    def ranks(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RankState]: ...
-    @property
-    def shards(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Shard]: ...
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    OPEN_FIELD_NUMBER: _builtins.int
+    PARAMETERS_FIELD_NUMBER: _builtins.int
+    RANKS_FIELD_NUMBER: _builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    SHARDS_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    name: _builtins.str
+    open: _builtins.bool
+    parameters: _builtins.int
+    view: _builtins.int
+    @_builtins.property
+    def ranks(self) -> _containers.RepeatedCompositeFieldContainer[Global___RankState]: ...
+    @_builtins.property
+    def shards(self) -> _containers.RepeatedCompositeFieldContainer[Global___Shard]: ...
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        name: builtins.str = ...,
-        open: builtins.bool = ...,
-        parameters: builtins.int = ...,
-        ranks: collections.abc.Iterable[global___RankState] | None = ...,
-        view: builtins.int = ...,
-        shards: collections.abc.Iterable[global___Shard] | None = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        name: _builtins.str = ...,
+        open: _builtins.bool = ...,
+        parameters: _builtins.int = ...,
+        ranks: _abc.Iterable[Global___RankState] | None = ...,
+        view: _builtins.int = ...,
+        shards: _abc.Iterable[Global___Shard] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "model", b"model", "name", b"name", "open", b"open", "parameters", b"parameters", "ranks", b"ranks", "shards", b"shards", "view", b"view"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "model", b"model", "name", b"name", "open", b"open", "parameters", b"parameters", "ranks", b"ranks", "shards", b"shards", "view", b"view"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ModelState = ModelState
+Global___ModelState: _TypeAlias = ModelState  # noqa: Y015
 
-@typing.final
-class ModelProgress(google.protobuf.message.Message):
+@_typing.final
+class ModelProgress(_message.Message):
     """The progress of a model that has blocks on this node."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    STEPS_FIELD_NUMBER: builtins.int
-    RANKS_FIELD_NUMBER: builtins.int
-    PARAMETERS_FIELD_NUMBER: builtins.int
-    OPEN_FIELD_NUMBER: builtins.int
-    TRANSFERRED_BYTES_FIELD_NUMBER: builtins.int
-    LATE_RANK_FIELD_NUMBER: builtins.int
-    LATE_SECONDS_FIELD_NUMBER: builtins.int
-    MODE_FIELD_NUMBER: builtins.int
-    IDLE_SECONDS_FIELD_NUMBER: builtins.int
-    STEPPED_FIELD_NUMBER: builtins.int
-    STEP_RATES_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    name: builtins.str
-    steps: builtins.int
-    ranks: builtins.int
-    parameters: builtins.int
-    open: builtins.bool
-    transferred_bytes: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    STEPS_FIELD_NUMBER: _builtins.int
+    RANKS_FIELD_NUMBER: _builtins.int
+    PARAMETERS_FIELD_NUMBER: _builtins.int
+    OPEN_FIELD_NUMBER: _builtins.int
+    TRANSFERRED_BYTES_FIELD_NUMBER: _builtins.int
+    LATE_RANK_FIELD_NUMBER: _builtins.int
+    LATE_SECONDS_FIELD_NUMBER: _builtins.int
+    MODE_FIELD_NUMBER: _builtins.int
+    IDLE_SECONDS_FIELD_NUMBER: _builtins.int
+    STEPPED_FIELD_NUMBER: _builtins.int
+    STEP_RATES_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    name: _builtins.str
+    steps: _builtins.int
+    ranks: _builtins.int
+    parameters: _builtins.int
+    open: _builtins.bool
+    transferred_bytes: _builtins.int
     """The bytes transferred between this node and workers since the process started."""
-    late_rank: builtins.int
+    late_rank: _builtins.int
     """The rank that steps have waited for the longest, if this node knows it."""
-    late_seconds: builtins.float
+    late_seconds: _builtins.float
     """The total wait for that rank. 0 if there was none, or if another node tracks it."""
-    mode: global___Mode.ValueType
-    idle_seconds: builtins.float
+    mode: Global___Mode.ValueType
+    idle_seconds: _builtins.float
     """The time since the last step or the last published version."""
-    stepped: builtins.bool
+    stepped: _builtins.bool
     """Whether this node has seen a step. If it has not, `idle_seconds` is only a lower limit."""
-    @property
-    def step_rates(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
+    @_builtins.property
+    def step_rates(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """The steps per second in each 5-second interval of the last 5 minutes, oldest first. NaN means unknown."""
 
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        name: builtins.str = ...,
-        steps: builtins.int = ...,
-        ranks: builtins.int = ...,
-        parameters: builtins.int = ...,
-        open: builtins.bool = ...,
-        transferred_bytes: builtins.int = ...,
-        late_rank: builtins.int = ...,
-        late_seconds: builtins.float = ...,
-        mode: global___Mode.ValueType = ...,
-        idle_seconds: builtins.float | None = ...,
-        stepped: builtins.bool = ...,
-        step_rates: collections.abc.Iterable[builtins.float] | None = ...,
+        model: _builtins.int = ...,
+        name: _builtins.str = ...,
+        steps: _builtins.int = ...,
+        ranks: _builtins.int = ...,
+        parameters: _builtins.int = ...,
+        open: _builtins.bool = ...,
+        transferred_bytes: _builtins.int = ...,
+        late_rank: _builtins.int = ...,
+        late_seconds: _builtins.float = ...,
+        mode: Global___Mode.ValueType = ...,
+        idle_seconds: _builtins.float | None = ...,
+        stepped: _builtins.bool = ...,
+        step_rates: _abc.Iterable[_builtins.float] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_idle_seconds", b"_idle_seconds", "idle_seconds", b"idle_seconds"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_idle_seconds", b"_idle_seconds", "idle_seconds", b"idle_seconds", "late_rank", b"late_rank", "late_seconds", b"late_seconds", "mode", b"mode", "model", b"model", "name", b"name", "open", b"open", "parameters", b"parameters", "ranks", b"ranks", "step_rates", b"step_rates", "stepped", b"stepped", "steps", b"steps", "transferred_bytes", b"transferred_bytes"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_idle_seconds", b"_idle_seconds"]) -> typing.Literal["idle_seconds"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_idle_seconds", b"_idle_seconds", "idle_seconds", b"idle_seconds"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_idle_seconds", b"_idle_seconds", "idle_seconds", b"idle_seconds", "late_rank", b"late_rank", "late_seconds", b"late_seconds", "mode", b"mode", "model", b"model", "name", b"name", "open", b"open", "parameters", b"parameters", "ranks", b"ranks", "step_rates", b"step_rates", "stepped", b"stepped", "steps", b"steps", "transferred_bytes", b"transferred_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__idle_seconds: _TypeAlias = _typing.Literal["idle_seconds"]  # noqa: Y015
+    _WhichOneofArgType__idle_seconds: _TypeAlias = _typing.Literal["_idle_seconds", b"_idle_seconds"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__idle_seconds) -> _WhichOneofReturnType__idle_seconds | None: ...
 
-global___ModelProgress = ModelProgress
+Global___ModelProgress: _TypeAlias = ModelProgress  # noqa: Y015
 
-@typing.final
-class ModelUse(google.protobuf.message.Message):
+@_typing.final
+class ModelUse(_message.Message):
     """Information about a model that only group 0 has."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    WORKERS_FIELD_NUMBER: builtins.int
-    VERSIONS_FIELD_NUMBER: builtins.int
-    RUN_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    workers: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    WORKERS_FIELD_NUMBER: _builtins.int
+    VERSIONS_FIELD_NUMBER: _builtins.int
+    RUN_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    workers: _builtins.int
     """The number of ranks whose lease is held."""
-    run: builtins.str
+    run: _builtins.str
     """The DiLoCo run that this model is a fragment of, if any."""
-    @property
-    def versions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___VersionSize]:
+    @_builtins.property
+    def versions(self) -> _containers.RepeatedCompositeFieldContainer[Global___VersionSize]:
         """The published versions, newest first."""
 
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        workers: builtins.int = ...,
-        versions: collections.abc.Iterable[global___VersionSize] | None = ...,
-        run: builtins.str = ...,
+        model: _builtins.int = ...,
+        workers: _builtins.int = ...,
+        versions: _abc.Iterable[Global___VersionSize] | None = ...,
+        run: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["model", b"model", "run", b"run", "versions", b"versions", "workers", b"workers"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["model", b"model", "run", b"run", "versions", b"versions", "workers", b"workers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ModelUse = ModelUse
+Global___ModelUse: _TypeAlias = ModelUse  # noqa: Y015
 
-@typing.final
-class VersionSize(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class VersionSize(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VERSION_FIELD_NUMBER: builtins.int
-    BYTES_FIELD_NUMBER: builtins.int
-    version: builtins.int
-    bytes: builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    BYTES_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    bytes: _builtins.int
     def __init__(
         self,
         *,
-        version: builtins.int = ...,
-        bytes: builtins.int = ...,
+        version: _builtins.int = ...,
+        bytes: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bytes", b"bytes", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes", b"bytes", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___VersionSize = VersionSize
+Global___VersionSize: _TypeAlias = VersionSize  # noqa: Y015
 
-@typing.final
-class CommitTimes(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CommitTimes(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    COUNT_FIELD_NUMBER: builtins.int
-    SECONDS_FIELD_NUMBER: builtins.int
-    LONGEST_SECONDS_FIELD_NUMBER: builtins.int
-    count: builtins.int
-    seconds: builtins.float
-    longest_seconds: builtins.float
+    COUNT_FIELD_NUMBER: _builtins.int
+    SECONDS_FIELD_NUMBER: _builtins.int
+    LONGEST_SECONDS_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
+    seconds: _builtins.float
+    longest_seconds: _builtins.float
     def __init__(
         self,
         *,
-        count: builtins.int = ...,
-        seconds: builtins.float = ...,
-        longest_seconds: builtins.float = ...,
+        count: _builtins.int = ...,
+        seconds: _builtins.float = ...,
+        longest_seconds: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["count", b"count", "longest_seconds", b"longest_seconds", "seconds", b"seconds"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "longest_seconds", b"longest_seconds", "seconds", b"seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CommitTimes = CommitTimes
+Global___CommitTimes: _TypeAlias = CommitTimes  # noqa: Y015
 
-@typing.final
-class Incident(google.protobuf.message.Message):
+@_typing.final
+class Incident(_message.Message):
     """A human-readable description of an event."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    AGO_SECONDS_FIELD_NUMBER: builtins.int
-    TEXT_FIELD_NUMBER: builtins.int
-    ago_seconds: builtins.float
-    text: builtins.str
+    AGO_SECONDS_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    ago_seconds: _builtins.float
+    text: _builtins.str
     def __init__(
         self,
         *,
-        ago_seconds: builtins.float = ...,
-        text: builtins.str = ...,
+        ago_seconds: _builtins.float = ...,
+        text: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ago_seconds", b"ago_seconds", "text", b"text"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ago_seconds", b"ago_seconds", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Incident = Incident
+Global___Incident: _TypeAlias = Incident  # noqa: Y015
 
-@typing.final
-class AwaitedRanks(google.protobuf.message.Message):
+@_typing.final
+class AwaitedRanks(_message.Message):
     """The ranks that a leader is waiting for, after other ranks have contributed to a step or a gather."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    RANKS_FIELD_NUMBER: builtins.int
-    PLACE_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    step: builtins.int
-    place: builtins.str
+    MODEL_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    RANKS_FIELD_NUMBER: _builtins.int
+    PLACE_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    step: _builtins.int
+    place: _builtins.str
     """The block or gather that is waiting. This text changes when the ranks make progress."""
-    @property
-    def ranks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    @_builtins.property
+    def ranks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        step: builtins.int = ...,
-        ranks: collections.abc.Iterable[builtins.int] | None = ...,
-        place: builtins.str = ...,
+        model: _builtins.int = ...,
+        step: _builtins.int = ...,
+        ranks: _abc.Iterable[_builtins.int] | None = ...,
+        place: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["model", b"model", "place", b"place", "ranks", b"ranks", "step", b"step"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["model", b"model", "place", b"place", "ranks", b"ranks", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AwaitedRanks = AwaitedRanks
+Global___AwaitedRanks: _TypeAlias = AwaitedRanks  # noqa: Y015
 
-@typing.final
-class NodeStatus(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class NodeStatus(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class CountersEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class CountersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class GaugesEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class GaugesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.float
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.float = ...,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    NODE_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    CLUSTER_FIELD_NUMBER: builtins.int
-    NODE_UUID_FIELD_NUMBER: builtins.int
-    INCARNATION_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    GROUPS_FIELD_NUMBER: builtins.int
-    MODELS_FIELD_NUMBER: builtins.int
-    ALARMS_FIELD_NUMBER: builtins.int
-    COUNTERS_FIELD_NUMBER: builtins.int
-    GAUGES_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    DISK_FULL_FIELD_NUMBER: builtins.int
-    DIRECTORY_FIELD_NUMBER: builtins.int
-    ZONE_FIELD_NUMBER: builtins.int
-    PROTOCOL_FIELD_NUMBER: builtins.int
-    PROGRESS_FIELD_NUMBER: builtins.int
-    INCIDENTS_FIELD_NUMBER: builtins.int
-    USES_FIELD_NUMBER: builtins.int
-    COMMITS_FIELD_NUMBER: builtins.int
-    KERNELS_FIELD_NUMBER: builtins.int
-    AWAITED_FIELD_NUMBER: builtins.int
-    MEMORY_CAPACITY_FIELD_NUMBER: builtins.int
-    RECOVERED_BYTES_FIELD_NUMBER: builtins.int
-    CAN_REBALANCE_FIELD_NUMBER: builtins.int
-    PACE_FIELD_NUMBER: builtins.int
-    MACHINE_FIELD_NUMBER: builtins.int
-    FOUNDING_FIELD_NUMBER: builtins.int
-    REPLICAS_FIELD_NUMBER: builtins.int
-    SUSPENDED_FIELD_NUMBER: builtins.int
-    READS_FIELD_NUMBER: builtins.int
-    JOBS_FIELD_NUMBER: builtins.int
-    node: builtins.int
-    address: builtins.str
-    cluster: builtins.bytes
-    node_uuid: builtins.bytes
-    incarnation: builtins.int
-    version: builtins.str
-    durability: builtins.str
-    state: builtins.str
+    NODE_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    NODE_UUID_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    MODELS_FIELD_NUMBER: _builtins.int
+    ALARMS_FIELD_NUMBER: _builtins.int
+    COUNTERS_FIELD_NUMBER: _builtins.int
+    GAUGES_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    DISK_FULL_FIELD_NUMBER: _builtins.int
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    PROTOCOL_FIELD_NUMBER: _builtins.int
+    PROGRESS_FIELD_NUMBER: _builtins.int
+    INCIDENTS_FIELD_NUMBER: _builtins.int
+    USES_FIELD_NUMBER: _builtins.int
+    COMMITS_FIELD_NUMBER: _builtins.int
+    KERNELS_FIELD_NUMBER: _builtins.int
+    AWAITED_FIELD_NUMBER: _builtins.int
+    MEMORY_CAPACITY_FIELD_NUMBER: _builtins.int
+    RECOVERED_BYTES_FIELD_NUMBER: _builtins.int
+    CAN_REBALANCE_FIELD_NUMBER: _builtins.int
+    PACE_FIELD_NUMBER: _builtins.int
+    MACHINE_FIELD_NUMBER: _builtins.int
+    FOUNDING_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    SUSPENDED_FIELD_NUMBER: _builtins.int
+    READS_FIELD_NUMBER: _builtins.int
+    JOBS_FIELD_NUMBER: _builtins.int
+    node: _builtins.int
+    address: _builtins.str
+    cluster: _builtins.bytes
+    node_uuid: _builtins.bytes
+    incarnation: _builtins.int
+    version: _builtins.str
+    durability: _builtins.str
+    state: _builtins.str
     """"serving", or "waiting" if the node has not been admitted yet."""
-    disk_full: builtins.bool
-    directory: builtins.int
+    disk_full: _builtins.bool
+    directory: _builtins.int
     """The version of this node's list of nodes and members."""
-    zone: builtins.str
+    zone: _builtins.str
     """The zone that this node was started with. Empty if it has none."""
-    protocol: builtins.str
+    protocol: _builtins.str
     """"raft" or "paxos". Releases that support only Raft leave this empty."""
-    kernels: builtins.str
+    kernels: _builtins.str
     """"numpy", or the instruction set of the C extension."""
-    memory_capacity: builtins.int
+    memory_capacity: _builtins.int
     """The memory in bytes that the machine and the server's cgroup allow, or 0 if it is unknown."""
-    recovered_bytes: builtins.int
+    recovered_bytes: _builtins.int
     """The bytes that this process has read or received to recover its replicas. Normal training does not change it."""
-    can_rebalance: builtins.bool
+    can_rebalance: _builtins.bool
     """Always true, for servers of 0.12.0."""
-    machine: builtins.str
+    machine: _builtins.str
     """Equal for servers on one machine. Empty if unknown."""
-    replicas: builtins.int
+    replicas: _builtins.int
     """The number of replicas per group as this node knows it, or 0 for the default."""
-    @property
-    def groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___GroupState]: ...
-    @property
-    def models(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ModelState]: ...
-    @property
-    def alarms(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
-    @property
-    def counters(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]: ...
-    @property
-    def gauges(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.float]:
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupState]: ...
+    @_builtins.property
+    def models(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelState]: ...
+    @_builtins.property
+    def alarms(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def counters(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
+    @_builtins.property
+    def gauges(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
         """Current values, such as loop_lag_ms_max."""
 
-    @property
-    def progress(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ModelProgress]: ...
-    @property
-    def incidents(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Incident]:
+    @_builtins.property
+    def progress(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelProgress]: ...
+    @_builtins.property
+    def incidents(self) -> _containers.RepeatedCompositeFieldContainer[Global___Incident]:
         """The most recent incidents, newest first."""
 
-    @property
-    def uses(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ModelUse]:
+    @_builtins.property
+    def uses(self) -> _containers.RepeatedCompositeFieldContainer[Global___ModelUse]:
         """Reported only by nodes that have a replica of group 0."""
 
-    @property
-    def commits(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___CommitTimes]:
+    @_builtins.property
+    def commits(self) -> _containers.RepeatedCompositeFieldContainer[Global___CommitTimes]:
         """The commit times of the groups that this node leads, in each 5-second interval of the last 5 minutes, oldest first."""
 
-    @property
-    def awaited(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AwaitedRanks]:
+    @_builtins.property
+    def awaited(self) -> _containers.RepeatedCompositeFieldContainer[Global___AwaitedRanks]:
         """Reported for the groups that this node leads."""
 
-    @property
-    def pace(self) -> global___NodePace: ...
-    @property
-    def founding(self) -> global___Founding: ...
-    @property
-    def suspended(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def pace(self) -> Global___NodePace: ...
+    @_builtins.property
+    def founding(self) -> Global___Founding: ...
+    @_builtins.property
+    def suspended(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The groups that accept no writes here because their replicas have diverged."""
 
-    @property
-    def reads(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RecentReads]: ...
-    @property
-    def jobs(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___JobReport]:
+    @_builtins.property
+    def reads(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecentReads]: ...
+    @_builtins.property
+    def jobs(self) -> _containers.RepeatedCompositeFieldContainer[Global___JobReport]:
         """Reported on request by the leader of group 0."""
 
     def __init__(
         self,
         *,
-        node: builtins.int = ...,
-        address: builtins.str = ...,
-        cluster: builtins.bytes = ...,
-        node_uuid: builtins.bytes = ...,
-        incarnation: builtins.int = ...,
-        version: builtins.str = ...,
-        groups: collections.abc.Iterable[global___GroupState] | None = ...,
-        models: collections.abc.Iterable[global___ModelState] | None = ...,
-        alarms: collections.abc.Iterable[builtins.str] | None = ...,
-        counters: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        gauges: collections.abc.Mapping[builtins.str, builtins.float] | None = ...,
-        durability: builtins.str = ...,
-        state: builtins.str = ...,
-        disk_full: builtins.bool = ...,
-        directory: builtins.int = ...,
-        zone: builtins.str = ...,
-        protocol: builtins.str = ...,
-        progress: collections.abc.Iterable[global___ModelProgress] | None = ...,
-        incidents: collections.abc.Iterable[global___Incident] | None = ...,
-        uses: collections.abc.Iterable[global___ModelUse] | None = ...,
-        commits: collections.abc.Iterable[global___CommitTimes] | None = ...,
-        kernels: builtins.str = ...,
-        awaited: collections.abc.Iterable[global___AwaitedRanks] | None = ...,
-        memory_capacity: builtins.int = ...,
-        recovered_bytes: builtins.int = ...,
-        can_rebalance: builtins.bool = ...,
-        pace: global___NodePace | None = ...,
-        machine: builtins.str = ...,
-        founding: global___Founding | None = ...,
-        replicas: builtins.int = ...,
-        suspended: collections.abc.Iterable[builtins.int] | None = ...,
-        reads: collections.abc.Iterable[global___RecentReads] | None = ...,
-        jobs: collections.abc.Iterable[global___JobReport] | None = ...,
+        node: _builtins.int = ...,
+        address: _builtins.str = ...,
+        cluster: _builtins.bytes = ...,
+        node_uuid: _builtins.bytes = ...,
+        incarnation: _builtins.int = ...,
+        version: _builtins.str = ...,
+        groups: _abc.Iterable[Global___GroupState] | None = ...,
+        models: _abc.Iterable[Global___ModelState] | None = ...,
+        alarms: _abc.Iterable[_builtins.str] | None = ...,
+        counters: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        gauges: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+        durability: _builtins.str = ...,
+        state: _builtins.str = ...,
+        disk_full: _builtins.bool = ...,
+        directory: _builtins.int = ...,
+        zone: _builtins.str = ...,
+        protocol: _builtins.str = ...,
+        progress: _abc.Iterable[Global___ModelProgress] | None = ...,
+        incidents: _abc.Iterable[Global___Incident] | None = ...,
+        uses: _abc.Iterable[Global___ModelUse] | None = ...,
+        commits: _abc.Iterable[Global___CommitTimes] | None = ...,
+        kernels: _builtins.str = ...,
+        awaited: _abc.Iterable[Global___AwaitedRanks] | None = ...,
+        memory_capacity: _builtins.int = ...,
+        recovered_bytes: _builtins.int = ...,
+        can_rebalance: _builtins.bool = ...,
+        pace: Global___NodePace | None = ...,
+        machine: _builtins.str = ...,
+        founding: Global___Founding | None = ...,
+        replicas: _builtins.int = ...,
+        suspended: _abc.Iterable[_builtins.int] | None = ...,
+        reads: _abc.Iterable[Global___RecentReads] | None = ...,
+        jobs: _abc.Iterable[Global___JobReport] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["founding", b"founding", "pace", b"pace"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "alarms", b"alarms", "awaited", b"awaited", "can_rebalance", b"can_rebalance", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "founding", b"founding", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "jobs", b"jobs", "kernels", b"kernels", "machine", b"machine", "memory_capacity", b"memory_capacity", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "pace", b"pace", "progress", b"progress", "protocol", b"protocol", "reads", b"reads", "recovered_bytes", b"recovered_bytes", "replicas", b"replicas", "state", b"state", "suspended", b"suspended", "uses", b"uses", "version", b"version", "zone", b"zone"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["founding", b"founding", "pace", b"pace"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "alarms", b"alarms", "awaited", b"awaited", "can_rebalance", b"can_rebalance", "cluster", b"cluster", "commits", b"commits", "counters", b"counters", "directory", b"directory", "disk_full", b"disk_full", "durability", b"durability", "founding", b"founding", "gauges", b"gauges", "groups", b"groups", "incarnation", b"incarnation", "incidents", b"incidents", "jobs", b"jobs", "kernels", b"kernels", "machine", b"machine", "memory_capacity", b"memory_capacity", "models", b"models", "node", b"node", "node_uuid", b"node_uuid", "pace", b"pace", "progress", b"progress", "protocol", b"protocol", "reads", b"reads", "recovered_bytes", b"recovered_bytes", "replicas", b"replicas", "state", b"state", "suspended", b"suspended", "uses", b"uses", "version", b"version", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___NodeStatus = NodeStatus
+Global___NodeStatus: _TypeAlias = NodeStatus  # noqa: Y015
 
-@typing.final
-class RecentReads(google.protobuf.message.Message):
+@_typing.final
+class RecentReads(_message.Message):
     """The lookups or pulls of one model and consistency that a node received during the last `seconds`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class Bucket(google.protobuf.message.Message):
+    @_typing.final
+    class Bucket(_message.Message):
         """`limit` is the bucket's upper limit in seconds, and is infinite for the last one. Empty buckets are omitted."""
 
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+        DESCRIPTOR: _descriptor.Descriptor
 
-        LIMIT_FIELD_NUMBER: builtins.int
-        COUNT_FIELD_NUMBER: builtins.int
-        limit: builtins.float
-        count: builtins.int
+        LIMIT_FIELD_NUMBER: _builtins.int
+        COUNT_FIELD_NUMBER: _builtins.int
+        limit: _builtins.float
+        count: _builtins.int
         def __init__(
             self,
             *,
-            limit: builtins.float = ...,
-            count: builtins.int = ...,
+            limit: _builtins.float = ...,
+            count: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["count", b"count", "limit", b"limit"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "limit", b"limit"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    MODEL_FIELD_NUMBER: builtins.int
-    KIND_FIELD_NUMBER: builtins.int
-    CONSISTENCY_FIELD_NUMBER: builtins.int
-    SECONDS_FIELD_NUMBER: builtins.int
-    DURATIONS_FIELD_NUMBER: builtins.int
-    AGES_FIELD_NUMBER: builtins.int
-    REJECTED_FIELD_NUMBER: builtins.int
-    model: builtins.str
-    kind: builtins.str
+    MODEL_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    SECONDS_FIELD_NUMBER: _builtins.int
+    DURATIONS_FIELD_NUMBER: _builtins.int
+    AGES_FIELD_NUMBER: _builtins.int
+    REJECTED_FIELD_NUMBER: _builtins.int
+    model: _builtins.str
+    kind: _builtins.str
     """"lookup" or "pull"."""
-    consistency: builtins.str
+    consistency: _builtins.str
     """"linearizable", "bounded", "version", "any" or "unconfirmed"."""
-    seconds: builtins.float
-    rejected: builtins.int
-    @property
-    def durations(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RecentReads.Bucket]:
+    seconds: _builtins.float
+    rejected: _builtins.int
+    @_builtins.property
+    def durations(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecentReads.Bucket]:
         """The reads that the node served, by their duration."""
 
-    @property
-    def ages(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RecentReads.Bucket]:
+    @_builtins.property
+    def ages(self) -> _containers.RepeatedCompositeFieldContainer[Global___RecentReads.Bucket]:
         """The confirmed reads, by their staleness."""
 
     def __init__(
         self,
         *,
-        model: builtins.str = ...,
-        kind: builtins.str = ...,
-        consistency: builtins.str = ...,
-        seconds: builtins.float = ...,
-        durations: collections.abc.Iterable[global___RecentReads.Bucket] | None = ...,
-        ages: collections.abc.Iterable[global___RecentReads.Bucket] | None = ...,
-        rejected: builtins.int = ...,
+        model: _builtins.str = ...,
+        kind: _builtins.str = ...,
+        consistency: _builtins.str = ...,
+        seconds: _builtins.float = ...,
+        durations: _abc.Iterable[Global___RecentReads.Bucket] | None = ...,
+        ages: _abc.Iterable[Global___RecentReads.Bucket] | None = ...,
+        rejected: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ages", b"ages", "consistency", b"consistency", "durations", b"durations", "kind", b"kind", "model", b"model", "rejected", b"rejected", "seconds", b"seconds"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ages", b"ages", "consistency", b"consistency", "durations", b"durations", "kind", b"kind", "model", b"model", "rejected", b"rejected", "seconds", b"seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RecentReads = RecentReads
+Global___RecentReads: _TypeAlias = RecentReads  # noqa: Y015
 
-@typing.final
-class NodePace(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class NodePace(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PEERS_FIELD_NUMBER: builtins.int
-    DISK_BUSY_FIELD_NUMBER: builtins.int
-    DISK_STALLED_FIELD_NUMBER: builtins.int
-    CPU_CORES_FIELD_NUMBER: builtins.int
-    VOLUME_BYTES_FIELD_NUMBER: builtins.int
-    VERDICT_FIELD_NUMBER: builtins.int
-    VOLUME_SIZE_BYTES_FIELD_NUMBER: builtins.int
-    CPU_WAITING_FIELD_NUMBER: builtins.int
-    disk_busy: builtins.float
+    PEERS_FIELD_NUMBER: _builtins.int
+    DISK_BUSY_FIELD_NUMBER: _builtins.int
+    DISK_STALLED_FIELD_NUMBER: _builtins.int
+    CPU_CORES_FIELD_NUMBER: _builtins.int
+    VOLUME_BYTES_FIELD_NUMBER: _builtins.int
+    VERDICT_FIELD_NUMBER: _builtins.int
+    VOLUME_SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    CPU_WAITING_FIELD_NUMBER: _builtins.int
+    disk_busy: _builtins.float
     """The share of the last seconds in which log writes were pending."""
-    disk_stalled: builtins.bool
-    cpu_cores: builtins.float
+    disk_stalled: _builtins.bool
+    cpu_cores: _builtins.float
     """The process's CPU use in the last seconds."""
-    volume_bytes: builtins.int
+    volume_bytes: _builtins.int
     """The free space plus the size of the data directory, or 0 if it is unknown."""
-    volume_size_bytes: builtins.int
+    volume_size_bytes: _builtins.int
     """The size of the whole volume, or 0 if it is unknown."""
-    cpu_waiting: builtins.float
+    cpu_waiting: _builtins.float
     """The share of the last seconds in which the event loop waited for a core."""
-    @property
-    def peers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PeerPace]: ...
-    @property
-    def verdict(self) -> global___NodeVerdict: ...
+    @_builtins.property
+    def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerPace]: ...
+    @_builtins.property
+    def verdict(self) -> Global___NodeVerdict: ...
     def __init__(
         self,
         *,
-        peers: collections.abc.Iterable[global___PeerPace] | None = ...,
-        disk_busy: builtins.float = ...,
-        disk_stalled: builtins.bool = ...,
-        cpu_cores: builtins.float = ...,
-        volume_bytes: builtins.int = ...,
-        verdict: global___NodeVerdict | None = ...,
-        volume_size_bytes: builtins.int = ...,
-        cpu_waiting: builtins.float = ...,
+        peers: _abc.Iterable[Global___PeerPace] | None = ...,
+        disk_busy: _builtins.float = ...,
+        disk_stalled: _builtins.bool = ...,
+        cpu_cores: _builtins.float = ...,
+        volume_bytes: _builtins.int = ...,
+        verdict: Global___NodeVerdict | None = ...,
+        volume_size_bytes: _builtins.int = ...,
+        cpu_waiting: _builtins.float = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["verdict", b"verdict"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cpu_cores", b"cpu_cores", "cpu_waiting", b"cpu_waiting", "disk_busy", b"disk_busy", "disk_stalled", b"disk_stalled", "peers", b"peers", "verdict", b"verdict", "volume_bytes", b"volume_bytes", "volume_size_bytes", b"volume_size_bytes"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["verdict", b"verdict"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_cores", b"cpu_cores", "cpu_waiting", b"cpu_waiting", "disk_busy", b"disk_busy", "disk_stalled", b"disk_stalled", "peers", b"peers", "verdict", b"verdict", "volume_bytes", b"volume_bytes", "volume_size_bytes", b"volume_size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___NodePace = NodePace
+Global___NodePace: _TypeAlias = NodePace  # noqa: Y015
 
-@typing.final
-class NodeVerdict(google.protobuf.message.Message):
+@_typing.final
+class NodeVerdict(_message.Message):
     """What a node can currently do for its groups (docs/operate/healing.md)."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STATE_FIELD_NUMBER: builtins.int
-    CAUSE_FIELD_NUMBER: builtins.int
-    SLOWDOWN_FIELD_NUMBER: builtins.int
-    state: builtins.str
+    STATE_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    SLOWDOWN_FIELD_NUMBER: _builtins.int
+    state: _builtins.str
     """"unknown", "fit", "slower", "following", "catching up", "stuck", "unfit" or "empty"."""
-    cause: builtins.str
+    cause: _builtins.str
     """"unknown", "full disk", "stalled disk", "slow disk", "small volume", "cpu" or "pauses"."""
-    slowdown: builtins.float
+    slowdown: _builtins.float
     """How many times slower than its peers the node is, or 0 if that is unknown."""
     def __init__(
         self,
         *,
-        state: builtins.str = ...,
-        cause: builtins.str = ...,
-        slowdown: builtins.float = ...,
+        state: _builtins.str = ...,
+        cause: _builtins.str = ...,
+        slowdown: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cause", b"cause", "slowdown", b"slowdown", "state", b"state"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "slowdown", b"slowdown", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___NodeVerdict = NodeVerdict
+Global___NodeVerdict: _TypeAlias = NodeVerdict  # noqa: Y015
 
-@typing.final
-class PeerPace(google.protobuf.message.Message):
+@_typing.final
+class PeerPace(_message.Message):
     """Another node, as a follower of the groups that this node leads."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_FIELD_NUMBER: builtins.int
-    CONNECTED_FIELD_NUMBER: builtins.int
-    LAG_SECONDS_FIELD_NUMBER: builtins.int
-    LAG_BYTES_FIELD_NUMBER: builtins.int
-    LEFT_BEHIND_FIELD_NUMBER: builtins.int
-    LIMITING_FIELD_NUMBER: builtins.int
-    VERDICT_FIELD_NUMBER: builtins.int
-    node: builtins.int
-    connected: builtins.bool
-    lag_seconds: builtins.float
+    NODE_FIELD_NUMBER: _builtins.int
+    CONNECTED_FIELD_NUMBER: _builtins.int
+    LAG_SECONDS_FIELD_NUMBER: _builtins.int
+    LAG_BYTES_FIELD_NUMBER: _builtins.int
+    LEFT_BEHIND_FIELD_NUMBER: _builtins.int
+    LIMITING_FIELD_NUMBER: _builtins.int
+    VERDICT_FIELD_NUMBER: _builtins.int
+    node: _builtins.int
+    connected: _builtins.bool
+    lag_seconds: _builtins.float
     """The age of the oldest committed entry that the peer lacks."""
-    lag_bytes: builtins.int
-    left_behind: builtins.bool
+    lag_bytes: _builtins.int
+    left_behind: _builtins.bool
     """Training no longer waits for the peer."""
-    limiting: builtins.bool
+    limiting: _builtins.bool
     """Training waited for the peer in the last seconds."""
-    @property
-    def verdict(self) -> global___NodeVerdict:
+    @_builtins.property
+    def verdict(self) -> Global___NodeVerdict:
         """The peer's verdict as this node knows it."""
 
     def __init__(
         self,
         *,
-        node: builtins.int = ...,
-        connected: builtins.bool = ...,
-        lag_seconds: builtins.float = ...,
-        lag_bytes: builtins.int = ...,
-        left_behind: builtins.bool = ...,
-        limiting: builtins.bool = ...,
-        verdict: global___NodeVerdict | None = ...,
+        node: _builtins.int = ...,
+        connected: _builtins.bool = ...,
+        lag_seconds: _builtins.float = ...,
+        lag_bytes: _builtins.int = ...,
+        left_behind: _builtins.bool = ...,
+        limiting: _builtins.bool = ...,
+        verdict: Global___NodeVerdict | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["verdict", b"verdict"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["connected", b"connected", "lag_bytes", b"lag_bytes", "lag_seconds", b"lag_seconds", "left_behind", b"left_behind", "limiting", b"limiting", "node", b"node", "verdict", b"verdict"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["verdict", b"verdict"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["connected", b"connected", "lag_bytes", b"lag_bytes", "lag_seconds", b"lag_seconds", "left_behind", b"left_behind", "limiting", b"limiting", "node", b"node", "verdict", b"verdict"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PeerPace = PeerPace
+Global___PeerPace: _TypeAlias = PeerPace  # noqa: Y015
 
-@typing.final
-class MembersRequest(google.protobuf.message.Message):
+@_typing.final
+class MembersRequest(_message.Message):
     """---- changing nodes, members, leaders"""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MembersRequest = MembersRequest
+Global___MembersRequest: _TypeAlias = MembersRequest  # noqa: Y015
 
-@typing.final
-class MoveDescription(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MoveDescription(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MOVE_FIELD_NUMBER: builtins.int
-    GROUP_FIELD_NUMBER: builtins.int
-    REPLICA_FIELD_NUMBER: builtins.int
-    TO_NODE_FIELD_NUMBER: builtins.int
-    OLD_REPLICA_FIELD_NUMBER: builtins.int
-    FROM_NODE_FIELD_NUMBER: builtins.int
-    STAGE_FIELD_NUMBER: builtins.int
-    CANCELLED_FIELD_NUMBER: builtins.int
-    WHY_FIELD_NUMBER: builtins.int
-    TROUBLE_FIELD_NUMBER: builtins.int
-    move: builtins.int
-    group: builtins.int
-    replica: builtins.int
-    to_node: builtins.int
-    old_replica: builtins.int
-    from_node: builtins.int
-    stage: builtins.str
-    cancelled: builtins.bool
-    why: builtins.str
-    trouble: builtins.str
+    MOVE_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    REPLICA_FIELD_NUMBER: _builtins.int
+    TO_NODE_FIELD_NUMBER: _builtins.int
+    OLD_REPLICA_FIELD_NUMBER: _builtins.int
+    FROM_NODE_FIELD_NUMBER: _builtins.int
+    STAGE_FIELD_NUMBER: _builtins.int
+    CANCELLED_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    TROUBLE_FIELD_NUMBER: _builtins.int
+    move: _builtins.int
+    group: _builtins.int
+    replica: _builtins.int
+    to_node: _builtins.int
+    old_replica: _builtins.int
+    from_node: _builtins.int
+    stage: _builtins.str
+    cancelled: _builtins.bool
+    why: _builtins.str
+    trouble: _builtins.str
     """The reason why the move's last attempt failed."""
     def __init__(
         self,
         *,
-        move: builtins.int = ...,
-        group: builtins.int = ...,
-        replica: builtins.int = ...,
-        to_node: builtins.int = ...,
-        old_replica: builtins.int = ...,
-        from_node: builtins.int = ...,
-        stage: builtins.str = ...,
-        cancelled: builtins.bool = ...,
-        why: builtins.str = ...,
-        trouble: builtins.str = ...,
+        move: _builtins.int = ...,
+        group: _builtins.int = ...,
+        replica: _builtins.int = ...,
+        to_node: _builtins.int = ...,
+        old_replica: _builtins.int = ...,
+        from_node: _builtins.int = ...,
+        stage: _builtins.str = ...,
+        cancelled: _builtins.bool = ...,
+        why: _builtins.str = ...,
+        trouble: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cancelled", b"cancelled", "from_node", b"from_node", "group", b"group", "move", b"move", "old_replica", b"old_replica", "replica", b"replica", "stage", b"stage", "to_node", b"to_node", "trouble", b"trouble", "why", b"why"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "from_node", b"from_node", "group", b"group", "move", b"move", "old_replica", b"old_replica", "replica", b"replica", "stage", b"stage", "to_node", b"to_node", "trouble", b"trouble", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MoveDescription = MoveDescription
+Global___MoveDescription: _TypeAlias = MoveDescription  # noqa: Y015
 
-@typing.final
-class LeftoverDescription(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LeftoverDescription(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    REPLICA_FIELD_NUMBER: builtins.int
-    NODE_FIELD_NUMBER: builtins.int
-    TROUBLE_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    replica: builtins.int
-    node: builtins.int
-    trouble: builtins.str
+    GROUP_FIELD_NUMBER: _builtins.int
+    REPLICA_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    TROUBLE_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    replica: _builtins.int
+    node: _builtins.int
+    trouble: _builtins.str
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        replica: builtins.int = ...,
-        node: builtins.int = ...,
-        trouble: builtins.str = ...,
+        group: _builtins.int = ...,
+        replica: _builtins.int = ...,
+        node: _builtins.int = ...,
+        trouble: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["group", b"group", "node", b"node", "replica", b"replica", "trouble", b"trouble"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "node", b"node", "replica", b"replica", "trouble", b"trouble"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LeftoverDescription = LeftoverDescription
+Global___LeftoverDescription: _TypeAlias = LeftoverDescription  # noqa: Y015
 
-@typing.final
-class MembersDescription(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MembersDescription(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DIRECTORY_FIELD_NUMBER: builtins.int
-    NODES_FIELD_NUMBER: builtins.int
-    UP_FIELD_NUMBER: builtins.int
-    GROUPS_FIELD_NUMBER: builtins.int
-    MOVES_FIELD_NUMBER: builtins.int
-    LEFTOVERS_FIELD_NUMBER: builtins.int
-    BEHIND_FIELD_NUMBER: builtins.int
-    FOUNDING_FIELD_NUMBER: builtins.int
-    REPLICAS_FIELD_NUMBER: builtins.int
-    directory: builtins.int
-    founding: builtins.bytes
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    UP_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    MOVES_FIELD_NUMBER: _builtins.int
+    LEFTOVERS_FIELD_NUMBER: _builtins.int
+    BEHIND_FIELD_NUMBER: _builtins.int
+    FOUNDING_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    directory: _builtins.int
+    founding: _builtins.bytes
     """The cluster's random id. Empty until the first leader has recorded it."""
-    replicas: builtins.int
+    replicas: _builtins.int
     """The number of replicas per group. Servers of 0.12.0 send 0, which means 3."""
-    @property
-    def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeDescription]: ...
-    @property
-    def up(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeDescription]: ...
+    @_builtins.property
+    def up(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The nodes that responded during this call."""
 
-    @property
-    def groups(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___GroupDescription]: ...
-    @property
-    def moves(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___MoveDescription]: ...
-    @property
-    def leftovers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___LeftoverDescription]:
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupDescription]: ...
+    @_builtins.property
+    def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___MoveDescription]: ...
+    @_builtins.property
+    def leftovers(self) -> _containers.RepeatedCompositeFieldContainer[Global___LeftoverDescription]:
         """Replicas that are no longer members and wait to be deleted."""
 
-    @property
-    def behind(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def behind(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The nodes that have not yet confirmed this version of the directory."""
 
     def __init__(
         self,
         *,
-        directory: builtins.int = ...,
-        nodes: collections.abc.Iterable[global___NodeDescription] | None = ...,
-        up: collections.abc.Iterable[builtins.int] | None = ...,
-        groups: collections.abc.Iterable[global___GroupDescription] | None = ...,
-        moves: collections.abc.Iterable[global___MoveDescription] | None = ...,
-        leftovers: collections.abc.Iterable[global___LeftoverDescription] | None = ...,
-        behind: collections.abc.Iterable[builtins.int] | None = ...,
-        founding: builtins.bytes = ...,
-        replicas: builtins.int = ...,
+        directory: _builtins.int = ...,
+        nodes: _abc.Iterable[Global___NodeDescription] | None = ...,
+        up: _abc.Iterable[_builtins.int] | None = ...,
+        groups: _abc.Iterable[Global___GroupDescription] | None = ...,
+        moves: _abc.Iterable[Global___MoveDescription] | None = ...,
+        leftovers: _abc.Iterable[Global___LeftoverDescription] | None = ...,
+        behind: _abc.Iterable[_builtins.int] | None = ...,
+        founding: _builtins.bytes = ...,
+        replicas: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["behind", b"behind", "directory", b"directory", "founding", b"founding", "groups", b"groups", "leftovers", b"leftovers", "moves", b"moves", "nodes", b"nodes", "replicas", b"replicas", "up", b"up"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "directory", b"directory", "founding", b"founding", "groups", b"groups", "leftovers", b"leftovers", "moves", b"moves", "nodes", b"nodes", "replicas", b"replicas", "up", b"up"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MembersDescription = MembersDescription
+Global___MembersDescription: _TypeAlias = MembersDescription  # noqa: Y015
 
-@typing.final
-class AddNode(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class AddNode(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    node: builtins.int
-    address: builtins.str
+    NODE_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    node: _builtins.int
+    address: _builtins.str
     def __init__(
         self,
         *,
-        node: builtins.int = ...,
-        address: builtins.str = ...,
+        node: _builtins.int = ...,
+        address: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "node", b"node"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node", b"node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AddNode = AddNode
+Global___AddNode: _TypeAlias = AddNode  # noqa: Y015
 
-@typing.final
-class RemoveNode(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RemoveNode(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_FIELD_NUMBER: builtins.int
-    node: builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    node: _builtins.int
     def __init__(
         self,
         *,
-        node: builtins.int = ...,
+        node: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["node", b"node"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RemoveNode = RemoveNode
+Global___RemoveNode: _TypeAlias = RemoveNode  # noqa: Y015
 
-@typing.final
-class ReplaceNode(google.protobuf.message.Message):
+@_typing.final
+class ReplaceNode(_message.Message):
     """Replaces `node` with the node `by`. `address` is empty if `by` has already been added."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_FIELD_NUMBER: builtins.int
-    BY_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    node: builtins.int
-    by: builtins.int
-    address: builtins.str
+    NODE_FIELD_NUMBER: _builtins.int
+    BY_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    node: _builtins.int
+    by: _builtins.int
+    address: _builtins.str
     def __init__(
         self,
         *,
-        node: builtins.int = ...,
-        by: builtins.int = ...,
-        address: builtins.str = ...,
+        node: _builtins.int = ...,
+        by: _builtins.int = ...,
+        address: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "by", b"by", "node", b"node"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "by", b"by", "node", b"node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReplaceNode = ReplaceNode
+Global___ReplaceNode: _TypeAlias = ReplaceNode  # noqa: Y015
 
-@typing.final
-class DrainNode(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DrainNode(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_FIELD_NUMBER: builtins.int
-    LEADERS_ONLY_FIELD_NUMBER: builtins.int
-    UNDO_FIELD_NUMBER: builtins.int
-    node: builtins.int
-    leaders_only: builtins.bool
-    undo: builtins.bool
+    NODE_FIELD_NUMBER: _builtins.int
+    LEADERS_ONLY_FIELD_NUMBER: _builtins.int
+    UNDO_FIELD_NUMBER: _builtins.int
+    node: _builtins.int
+    leaders_only: _builtins.bool
+    undo: _builtins.bool
     def __init__(
         self,
         *,
-        node: builtins.int = ...,
-        leaders_only: builtins.bool = ...,
-        undo: builtins.bool = ...,
+        node: _builtins.int = ...,
+        leaders_only: _builtins.bool = ...,
+        undo: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["leaders_only", b"leaders_only", "node", b"node", "undo", b"undo"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["leaders_only", b"leaders_only", "node", b"node", "undo", b"undo"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DrainNode = DrainNode
+Global___DrainNode: _TypeAlias = DrainNode  # noqa: Y015
 
-@typing.final
-class MoveReplica(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MoveReplica(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    FROM_NODE_FIELD_NUMBER: builtins.int
-    TO_NODE_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    from_node: builtins.int
-    to_node: builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    FROM_NODE_FIELD_NUMBER: _builtins.int
+    TO_NODE_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    from_node: _builtins.int
+    to_node: _builtins.int
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        from_node: builtins.int = ...,
-        to_node: builtins.int = ...,
+        group: _builtins.int = ...,
+        from_node: _builtins.int = ...,
+        to_node: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["from_node", b"from_node", "group", b"group", "to_node", b"to_node"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_node", b"from_node", "group", b"group", "to_node", b"to_node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MoveReplica = MoveReplica
+Global___MoveReplica: _TypeAlias = MoveReplica  # noqa: Y015
 
-@typing.final
-class CancelMove(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CancelMove(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    group: builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
+        group: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["group", b"group"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CancelMove = CancelMove
+Global___CancelMove: _TypeAlias = CancelMove  # noqa: Y015
 
-@typing.final
-class TransferTo(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TransferTo(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    TO_NODE_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    to_node: builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    TO_NODE_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    to_node: _builtins.int
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        to_node: builtins.int = ...,
+        group: _builtins.int = ...,
+        to_node: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["group", b"group", "to_node", b"to_node"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "to_node", b"to_node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TransferTo = TransferTo
+Global___TransferTo: _TypeAlias = TransferTo  # noqa: Y015
 
-@typing.final
-class Rebalance(google.protobuf.message.Message):
+@_typing.final
+class Rebalance(_message.Message):
     """One round of a rebalance. Repeat the request until the response is `settled`."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DRAIN_FIELD_NUMBER: builtins.int
-    DRAIN_ONLY_FIELD_NUMBER: builtins.int
-    ALLOW_SHARED_ZONES_FIELD_NUMBER: builtins.int
-    drain_only: builtins.bool
+    DRAIN_FIELD_NUMBER: _builtins.int
+    DRAIN_ONLY_FIELD_NUMBER: _builtins.int
+    ALLOW_SHARED_ZONES_FIELD_NUMBER: _builtins.int
+    drain_only: _builtins.bool
     """Move only the replicas of the nodes in `drain`."""
-    allow_shared_zones: builtins.bool
+    allow_shared_zones: _builtins.bool
     """Continue even if one zone must hold a majority of a group's voters."""
-    @property
-    def drain(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def drain(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The nodes from which to remove all replicas."""
 
     def __init__(
         self,
         *,
-        drain: collections.abc.Iterable[builtins.int] | None = ...,
-        drain_only: builtins.bool = ...,
-        allow_shared_zones: builtins.bool = ...,
+        drain: _abc.Iterable[_builtins.int] | None = ...,
+        drain_only: _builtins.bool = ...,
+        allow_shared_zones: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["allow_shared_zones", b"allow_shared_zones", "drain", b"drain", "drain_only", b"drain_only"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_shared_zones", b"allow_shared_zones", "drain", b"drain", "drain_only", b"drain_only"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Rebalance = Rebalance
+Global___Rebalance: _TypeAlias = Rebalance  # noqa: Y015
 
-@typing.final
-class SetReplicas(google.protobuf.message.Message):
+@_typing.final
+class SetReplicas(_message.Message):
     """Sets the number of replicas per group, 3 or 5. The groups grow or shrink in the background."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REPLICAS_FIELD_NUMBER: builtins.int
-    replicas: builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    replicas: _builtins.int
     def __init__(
         self,
         *,
-        replicas: builtins.int = ...,
+        replicas: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["replicas", b"replicas"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["replicas", b"replicas"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetReplicas = SetReplicas
+Global___SetReplicas: _TypeAlias = SetReplicas  # noqa: Y015
 
-@typing.final
-class ReshapeRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReshapeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    DRY_RUN_FIELD_NUMBER: builtins.int
-    ADD_FIELD_NUMBER: builtins.int
-    REMOVE_FIELD_NUMBER: builtins.int
-    REPLACE_FIELD_NUMBER: builtins.int
-    DRAIN_FIELD_NUMBER: builtins.int
-    MOVE_FIELD_NUMBER: builtins.int
-    CANCEL_FIELD_NUMBER: builtins.int
-    TRANSFER_FIELD_NUMBER: builtins.int
-    REBALANCE_FIELD_NUMBER: builtins.int
-    SET_REPLICAS_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    sequence: builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    ADD_FIELD_NUMBER: _builtins.int
+    REMOVE_FIELD_NUMBER: _builtins.int
+    REPLACE_FIELD_NUMBER: _builtins.int
+    DRAIN_FIELD_NUMBER: _builtins.int
+    MOVE_FIELD_NUMBER: _builtins.int
+    CANCEL_FIELD_NUMBER: _builtins.int
+    TRANSFER_FIELD_NUMBER: _builtins.int
+    REBALANCE_FIELD_NUMBER: _builtins.int
+    SET_REPLICAS_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    sequence: _builtins.int
     """The request is applied once per (session, sequence), however often it is sent."""
-    secret: builtins.bytes
-    dry_run: builtins.bool
+    secret: _builtins.bytes
+    dry_run: _builtins.bool
     """Only report the plan. This needs no session."""
-    @property
-    def add(self) -> global___AddNode: ...
-    @property
-    def remove(self) -> global___RemoveNode: ...
-    @property
-    def replace(self) -> global___ReplaceNode: ...
-    @property
-    def drain(self) -> global___DrainNode: ...
-    @property
-    def move(self) -> global___MoveReplica: ...
-    @property
-    def cancel(self) -> global___CancelMove: ...
-    @property
-    def transfer(self) -> global___TransferTo: ...
-    @property
-    def rebalance(self) -> global___Rebalance: ...
-    @property
-    def set_replicas(self) -> global___SetReplicas: ...
+    @_builtins.property
+    def add(self) -> Global___AddNode: ...
+    @_builtins.property
+    def remove(self) -> Global___RemoveNode: ...
+    @_builtins.property
+    def replace(self) -> Global___ReplaceNode: ...
+    @_builtins.property
+    def drain(self) -> Global___DrainNode: ...
+    @_builtins.property
+    def move(self) -> Global___MoveReplica: ...
+    @_builtins.property
+    def cancel(self) -> Global___CancelMove: ...
+    @_builtins.property
+    def transfer(self) -> Global___TransferTo: ...
+    @_builtins.property
+    def rebalance(self) -> Global___Rebalance: ...
+    @_builtins.property
+    def set_replicas(self) -> Global___SetReplicas: ...
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        sequence: builtins.int = ...,
-        secret: builtins.bytes = ...,
-        dry_run: builtins.bool = ...,
-        add: global___AddNode | None = ...,
-        remove: global___RemoveNode | None = ...,
-        replace: global___ReplaceNode | None = ...,
-        drain: global___DrainNode | None = ...,
-        move: global___MoveReplica | None = ...,
-        cancel: global___CancelMove | None = ...,
-        transfer: global___TransferTo | None = ...,
-        rebalance: global___Rebalance | None = ...,
-        set_replicas: global___SetReplicas | None = ...,
+        session: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
+        dry_run: _builtins.bool = ...,
+        add: Global___AddNode | None = ...,
+        remove: Global___RemoveNode | None = ...,
+        replace: Global___ReplaceNode | None = ...,
+        drain: Global___DrainNode | None = ...,
+        move: Global___MoveReplica | None = ...,
+        cancel: Global___CancelMove | None = ...,
+        transfer: Global___TransferTo | None = ...,
+        rebalance: Global___Rebalance | None = ...,
+        set_replicas: Global___SetReplicas | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["add", b"add", "cancel", b"cancel", "drain", b"drain", "kind", b"kind", "move", b"move", "rebalance", b"rebalance", "remove", b"remove", "replace", b"replace", "set_replicas", b"set_replicas", "transfer", b"transfer"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["add", b"add", "cancel", b"cancel", "drain", b"drain", "dry_run", b"dry_run", "kind", b"kind", "move", b"move", "rebalance", b"rebalance", "remove", b"remove", "replace", b"replace", "secret", b"secret", "sequence", b"sequence", "session", b"session", "set_replicas", b"set_replicas", "transfer", b"transfer"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["add", "remove", "replace", "drain", "move", "cancel", "transfer", "rebalance", "set_replicas"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "cancel", b"cancel", "drain", b"drain", "kind", b"kind", "move", b"move", "rebalance", b"rebalance", "remove", b"remove", "replace", b"replace", "set_replicas", b"set_replicas", "transfer", b"transfer"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add", b"add", "cancel", b"cancel", "drain", b"drain", "dry_run", b"dry_run", "kind", b"kind", "move", b"move", "rebalance", b"rebalance", "remove", b"remove", "replace", b"replace", "secret", b"secret", "sequence", b"sequence", "session", b"session", "set_replicas", b"set_replicas", "transfer", b"transfer"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["add", "remove", "replace", "drain", "move", "cancel", "transfer", "rebalance", "set_replicas"]  # noqa: Y015
+    _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
-global___ReshapeRequest = ReshapeRequest
+Global___ReshapeRequest: _TypeAlias = ReshapeRequest  # noqa: Y015
 
-@typing.final
-class AccessToken(google.protobuf.message.Message):
+@_typing.final
+class AccessToken(_message.Message):
     """`digest` is the SHA-256 of the secret, which no server stores. `role` is 1 for reader, 2 for worker and 3 for admin.
     `models` is a name pattern, and empty means all models. `ends_s` is the expiry in Unix time, or 0 for never.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOKEN_FIELD_NUMBER: builtins.int
-    DIGEST_FIELD_NUMBER: builtins.int
-    ROLE_FIELD_NUMBER: builtins.int
-    MODELS_FIELD_NUMBER: builtins.int
-    ENDS_S_FIELD_NUMBER: builtins.int
-    token: builtins.str
-    digest: builtins.bytes
-    role: builtins.int
-    models: builtins.str
-    ends_s: builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    DIGEST_FIELD_NUMBER: _builtins.int
+    ROLE_FIELD_NUMBER: _builtins.int
+    MODELS_FIELD_NUMBER: _builtins.int
+    ENDS_S_FIELD_NUMBER: _builtins.int
+    token: _builtins.str
+    digest: _builtins.bytes
+    role: _builtins.int
+    models: _builtins.str
+    ends_s: _builtins.int
     def __init__(
         self,
         *,
-        token: builtins.str = ...,
-        digest: builtins.bytes = ...,
-        role: builtins.int = ...,
-        models: builtins.str = ...,
-        ends_s: builtins.int = ...,
+        token: _builtins.str = ...,
+        digest: _builtins.bytes = ...,
+        role: _builtins.int = ...,
+        models: _builtins.str = ...,
+        ends_s: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["digest", b"digest", "ends_s", b"ends_s", "models", b"models", "role", b"role", "token", b"token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "ends_s", b"ends_s", "models", b"models", "role", b"role", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AccessToken = AccessToken
+Global___AccessToken: _TypeAlias = AccessToken  # noqa: Y015
 
-@typing.final
-class RevokeToken(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RevokeToken(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOKEN_FIELD_NUMBER: builtins.int
-    token: builtins.str
+    TOKEN_FIELD_NUMBER: _builtins.int
+    token: _builtins.str
     def __init__(
         self,
         *,
-        token: builtins.str = ...,
+        token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["token", b"token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RevokeToken = RevokeToken
+Global___RevokeToken: _TypeAlias = RevokeToken  # noqa: Y015
 
-@typing.final
-class TokensRequest(google.protobuf.message.Message):
+@_typing.final
+class TokensRequest(_message.Message):
     """A request without a kind lists the tokens."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CREATE_FIELD_NUMBER: builtins.int
-    REVOKE_FIELD_NUMBER: builtins.int
-    LIFE_S_FIELD_NUMBER: builtins.int
-    life_s: builtins.int
+    CREATE_FIELD_NUMBER: _builtins.int
+    REVOKE_FIELD_NUMBER: _builtins.int
+    LIFE_S_FIELD_NUMBER: _builtins.int
+    life_s: _builtins.int
     """The lifetime of the new token, or 0 for no expiry."""
-    @property
-    def create(self) -> global___AccessToken: ...
-    @property
-    def revoke(self) -> global___RevokeToken: ...
+    @_builtins.property
+    def create(self) -> Global___AccessToken: ...
+    @_builtins.property
+    def revoke(self) -> Global___RevokeToken: ...
     def __init__(
         self,
         *,
-        create: global___AccessToken | None = ...,
-        revoke: global___RevokeToken | None = ...,
-        life_s: builtins.int = ...,
+        create: Global___AccessToken | None = ...,
+        revoke: Global___RevokeToken | None = ...,
+        life_s: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["create", b"create", "kind", b"kind", "revoke", b"revoke"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["create", b"create", "kind", b"kind", "life_s", b"life_s", "revoke", b"revoke"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["create", "revoke"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create", b"create", "kind", b"kind", "revoke", b"revoke"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create", b"create", "kind", b"kind", "life_s", b"life_s", "revoke", b"revoke"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["create", "revoke"]  # noqa: Y015
+    _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
-global___TokensRequest = TokensRequest
+Global___TokensRequest: _TypeAlias = TokensRequest  # noqa: Y015
 
-@typing.final
-class TokensResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TokensResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOKENS_FIELD_NUMBER: builtins.int
-    BEHIND_FIELD_NUMBER: builtins.int
-    @property
-    def tokens(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AccessToken]:
+    TOKENS_FIELD_NUMBER: _builtins.int
+    BEHIND_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def tokens(self) -> _containers.RepeatedCompositeFieldContainer[Global___AccessToken]:
         """The tokens, without their digests."""
 
-    @property
-    def behind(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def behind(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The nodes that have not yet confirmed the change."""
 
     def __init__(
         self,
         *,
-        tokens: collections.abc.Iterable[global___AccessToken] | None = ...,
-        behind: collections.abc.Iterable[builtins.int] | None = ...,
+        tokens: _abc.Iterable[Global___AccessToken] | None = ...,
+        behind: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["behind", b"behind", "tokens", b"tokens"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "tokens", b"tokens"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TokensResponse = TokensResponse
+Global___TokensResponse: _TypeAlias = TokensResponse  # noqa: Y015
 
-@typing.final
-class BackupRequest(google.protobuf.message.Message):
+@_typing.final
+class BackupRequest(_message.Message):
     """If the request has a session, the server takes a cut, which is a consistent view of the cluster at one moment. The
     server pins the version of each trained model until the caller releases that pin.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    SECRET_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    secret: builtins.bytes
+    SESSION_FIELD_NUMBER: _builtins.int
+    SECRET_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    secret: _builtins.bytes
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        secret: builtins.bytes = ...,
+        session: _builtins.int = ...,
+        secret: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["secret", b"secret", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["secret", b"secret", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___BackupRequest = BackupRequest
+Global___BackupRequest: _TypeAlias = BackupRequest  # noqa: Y015
 
-@typing.final
-class BackupResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class BackupResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOKENS_FIELD_NUMBER: builtins.int
-    MODELS_FIELD_NUMBER: builtins.int
-    LEASE_MS_FIELD_NUMBER: builtins.int
-    LOCK_TOKEN_FIELD_NUMBER: builtins.int
-    lease_ms: builtins.int
+    TOKENS_FIELD_NUMBER: _builtins.int
+    MODELS_FIELD_NUMBER: _builtins.int
+    LEASE_MS_FIELD_NUMBER: _builtins.int
+    LOCK_TOKEN_FIELD_NUMBER: _builtins.int
+    lease_ms: _builtins.int
     """The shared lease of all pins. Renewing one renews all. 0 if no cut was requested."""
-    lock_token: builtins.int
+    lock_token: _builtins.int
     """The last fencing token that was issued, or 0 if locks were never used."""
-    @property
-    def tokens(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AccessToken]:
+    @_builtins.property
+    def tokens(self) -> _containers.RepeatedCompositeFieldContainer[Global___AccessToken]:
         """The tokens, including their digests."""
 
-    @property
-    def models(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___BackupModel]:
+    @_builtins.property
+    def models(self) -> _containers.RepeatedCompositeFieldContainer[Global___BackupModel]:
         """The models in the cut."""
 
     def __init__(
         self,
         *,
-        tokens: collections.abc.Iterable[global___AccessToken] | None = ...,
-        models: collections.abc.Iterable[global___BackupModel] | None = ...,
-        lease_ms: builtins.int = ...,
-        lock_token: builtins.int = ...,
+        tokens: _abc.Iterable[Global___AccessToken] | None = ...,
+        models: _abc.Iterable[Global___BackupModel] | None = ...,
+        lease_ms: _builtins.int = ...,
+        lock_token: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["lease_ms", b"lease_ms", "lock_token", b"lock_token", "models", b"models", "tokens", b"tokens"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lease_ms", b"lease_ms", "lock_token", b"lock_token", "models", b"models", "tokens", b"tokens"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___BackupResponse = BackupResponse
+Global___BackupResponse: _TypeAlias = BackupResponse  # noqa: Y015
 
-@typing.final
-class BackupModel(google.protobuf.message.Message):
+@_typing.final
+class BackupModel(_message.Message):
     """The description in `model` omits the spec. `pin` is 0 if the model is not pinned."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    PIN_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    pin: builtins.int
-    step: builtins.int
-    @property
-    def model(self) -> global___ModelDescription: ...
+    MODEL_FIELD_NUMBER: _builtins.int
+    PIN_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    pin: _builtins.int
+    step: _builtins.int
+    @_builtins.property
+    def model(self) -> Global___ModelDescription: ...
     def __init__(
         self,
         *,
-        model: global___ModelDescription | None = ...,
-        pin: builtins.int = ...,
-        step: builtins.int = ...,
+        model: Global___ModelDescription | None = ...,
+        pin: _builtins.int = ...,
+        step: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["model", b"model"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["model", b"model", "pin", b"pin", "step", b"step"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["model", b"model"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["model", b"model", "pin", b"pin", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___BackupModel = BackupModel
+Global___BackupModel: _TypeAlias = BackupModel  # noqa: Y015
 
-@typing.final
-class RestoreRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RestoreRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOKENS_FIELD_NUMBER: builtins.int
-    CHECK_ONLY_FIELD_NUMBER: builtins.int
-    HISTORY_FIELD_NUMBER: builtins.int
-    LOCK_TOKEN_FIELD_NUMBER: builtins.int
-    OPEN_FIELD_NUMBER: builtins.int
-    check_only: builtins.bool
+    TOKENS_FIELD_NUMBER: _builtins.int
+    CHECK_ONLY_FIELD_NUMBER: _builtins.int
+    HISTORY_FIELD_NUMBER: _builtins.int
+    LOCK_TOKEN_FIELD_NUMBER: _builtins.int
+    OPEN_FIELD_NUMBER: _builtins.int
+    check_only: _builtins.bool
     """Only check whether the restore would succeed."""
-    lock_token: builtins.int
+    lock_token: _builtins.int
     """All fencing tokens issued after the restore are higher than this value."""
-    open: builtins.bool
+    open: _builtins.bool
     """Open a closed cluster, after everything else in this request."""
-    @property
-    def tokens(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___AccessToken]: ...
-    @property
-    def history(self) -> global___RestoreHistory: ...
+    @_builtins.property
+    def tokens(self) -> _containers.RepeatedCompositeFieldContainer[Global___AccessToken]: ...
+    @_builtins.property
+    def history(self) -> Global___RestoreHistory: ...
     def __init__(
         self,
         *,
-        tokens: collections.abc.Iterable[global___AccessToken] | None = ...,
-        check_only: builtins.bool = ...,
-        history: global___RestoreHistory | None = ...,
-        lock_token: builtins.int = ...,
-        open: builtins.bool = ...,
+        tokens: _abc.Iterable[Global___AccessToken] | None = ...,
+        check_only: _builtins.bool = ...,
+        history: Global___RestoreHistory | None = ...,
+        lock_token: _builtins.int = ...,
+        open: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["history", b"history"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["check_only", b"check_only", "history", b"history", "lock_token", b"lock_token", "open", b"open", "tokens", b"tokens"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["history", b"history"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_only", b"check_only", "history", b"history", "lock_token", b"lock_token", "open", b"open", "tokens", b"tokens"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RestoreRequest = RestoreRequest
+Global___RestoreRequest: _TypeAlias = RestoreRequest  # noqa: Y015
 
-@typing.final
-class RestoreHistory(google.protobuf.message.Message):
+@_typing.final
+class RestoreHistory(_message.Message):
     """The history of a restored model: its rounds, and the epoch of each of its published versions in order."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    ROUNDS_FIELD_NUMBER: builtins.int
-    EPOCHS_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    @property
-    def rounds(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RoundRecord]: ...
-    @property
-    def epochs(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    ROUNDS_FIELD_NUMBER: _builtins.int
+    EPOCHS_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    @_builtins.property
+    def rounds(self) -> _containers.RepeatedCompositeFieldContainer[Global___RoundRecord]: ...
+    @_builtins.property
+    def epochs(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        rounds: collections.abc.Iterable[global___RoundRecord] | None = ...,
-        epochs: collections.abc.Iterable[builtins.int] | None = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        rounds: _abc.Iterable[Global___RoundRecord] | None = ...,
+        epochs: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epochs", b"epochs", "generation", b"generation", "model", b"model", "rounds", b"rounds"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epochs", b"epochs", "generation", b"generation", "model", b"model", "rounds", b"rounds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RestoreHistory = RestoreHistory
+Global___RestoreHistory: _TypeAlias = RestoreHistory  # noqa: Y015
 
-@typing.final
-class RestoreResponse(google.protobuf.message.Message):
+@_typing.final
+class RestoreResponse(_message.Message):
     """`behind` lists the nodes that do not have the access tokens yet. `closed` means that the cluster is still closed."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BEHIND_FIELD_NUMBER: builtins.int
-    CLOSED_FIELD_NUMBER: builtins.int
-    LOCK_TOKEN_FIELD_NUMBER: builtins.int
-    closed: builtins.bool
-    lock_token: builtins.int
-    @property
-    def behind(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    BEHIND_FIELD_NUMBER: _builtins.int
+    CLOSED_FIELD_NUMBER: _builtins.int
+    LOCK_TOKEN_FIELD_NUMBER: _builtins.int
+    closed: _builtins.bool
+    lock_token: _builtins.int
+    @_builtins.property
+    def behind(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
-        behind: collections.abc.Iterable[builtins.int] | None = ...,
-        closed: builtins.bool = ...,
-        lock_token: builtins.int = ...,
+        behind: _abc.Iterable[_builtins.int] | None = ...,
+        closed: _builtins.bool = ...,
+        lock_token: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["behind", b"behind", "closed", b"closed", "lock_token", b"lock_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["behind", b"behind", "closed", b"closed", "lock_token", b"lock_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RestoreResponse = RestoreResponse
+Global___RestoreResponse: _TypeAlias = RestoreResponse  # noqa: Y015
 
-@typing.final
-class ReshapeResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReshapeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STEPS_FIELD_NUMBER: builtins.int
-    ARITHMETIC_FIELD_NUMBER: builtins.int
-    MOVES_FIELD_NUMBER: builtins.int
-    SETTLED_FIELD_NUMBER: builtins.int
-    MOVES_LEFT_FIELD_NUMBER: builtins.int
-    WAITING_FIELD_NUMBER: builtins.int
-    OUTCOME_FIELD_NUMBER: builtins.int
-    settled: builtins.bool
+    STEPS_FIELD_NUMBER: _builtins.int
+    ARITHMETIC_FIELD_NUMBER: _builtins.int
+    MOVES_FIELD_NUMBER: _builtins.int
+    SETTLED_FIELD_NUMBER: _builtins.int
+    MOVES_LEFT_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
+    OUTCOME_FIELD_NUMBER: _builtins.int
+    settled: _builtins.bool
     """This field and the following ones are for Rebalance. `settled` means that no work remains."""
-    moves_left: builtins.int
+    moves_left: _builtins.int
     """The number of moves that later rounds will make."""
-    waiting: builtins.str
+    waiting: _builtins.str
     """The reason why the next round cannot start yet."""
-    @property
-    def steps(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
-    @property
-    def arithmetic(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]: ...
-    @property
-    def moves(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def steps(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def arithmetic(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def moves(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The moves that were started. They continue automatically, even if group 0's leader changes."""
 
-    @property
-    def outcome(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def outcome(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """What each node will hold when the rebalance is complete."""
 
     def __init__(
         self,
         *,
-        steps: collections.abc.Iterable[builtins.str] | None = ...,
-        arithmetic: collections.abc.Iterable[builtins.str] | None = ...,
-        moves: collections.abc.Iterable[builtins.int] | None = ...,
-        settled: builtins.bool = ...,
-        moves_left: builtins.int = ...,
-        waiting: builtins.str = ...,
-        outcome: collections.abc.Iterable[builtins.str] | None = ...,
+        steps: _abc.Iterable[_builtins.str] | None = ...,
+        arithmetic: _abc.Iterable[_builtins.str] | None = ...,
+        moves: _abc.Iterable[_builtins.int] | None = ...,
+        settled: _builtins.bool = ...,
+        moves_left: _builtins.int = ...,
+        waiting: _builtins.str = ...,
+        outcome: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["arithmetic", b"arithmetic", "moves", b"moves", "moves_left", b"moves_left", "outcome", b"outcome", "settled", b"settled", "steps", b"steps", "waiting", b"waiting"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arithmetic", b"arithmetic", "moves", b"moves", "moves_left", b"moves_left", "outcome", b"outcome", "settled", b"settled", "steps", b"steps", "waiting", b"waiting"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReshapeResponse = ReshapeResponse
+Global___ReshapeResponse: _TypeAlias = ReshapeResponse  # noqa: Y015
 
-@typing.final
-class CreateShard(google.protobuf.message.Message):
+@_typing.final
+class CreateShard(_message.Message):
     """---- small log commands, which clients never send. Updates and initial values use a fixed binary header instead.
     A model with tables has a shard in each of `parts` groups, and such a shard may have no blocks. This shard holds part
     number `part` of every table.
@@ -6431,1817 +7193,2033 @@ class CreateShard(google.protobuf.message.Message):
     `has_plans` means that such a model has had an update with hyperparameters or clipping.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    SPEC_FIELD_NUMBER: builtins.int
-    FIRST_BLOCK_FIELD_NUMBER: builtins.int
-    BLOCKS_FIELD_NUMBER: builtins.int
-    PLACEMENT_EPOCH_FIELD_NUMBER: builtins.int
-    STRIDE_FIELD_NUMBER: builtins.int
-    PART_FIELD_NUMBER: builtins.int
-    PARTS_FIELD_NUMBER: builtins.int
-    REVISED_FIELD_NUMBER: builtins.int
-    EDITS_FIELD_NUMBER: builtins.int
-    CHECKS_ROOM_FIELD_NUMBER: builtins.int
-    OMITS_FIELD_NUMBER: builtins.int
-    HAS_RUNS_FIELD_NUMBER: builtins.int
-    HAS_PLANS_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    first_block: builtins.int
-    blocks: builtins.int
-    placement_epoch: builtins.int
-    stride: builtins.int
-    part: builtins.int
-    parts: builtins.int
-    revised: builtins.bool
-    checks_room: builtins.bool
-    omits: builtins.bool
-    has_runs: builtins.bool
-    has_plans: builtins.bool
-    @property
-    def spec(self) -> global___ModelSpec: ...
-    @property
-    def edits(self) -> global___Edits: ...
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    SPEC_FIELD_NUMBER: _builtins.int
+    FIRST_BLOCK_FIELD_NUMBER: _builtins.int
+    BLOCKS_FIELD_NUMBER: _builtins.int
+    PLACEMENT_EPOCH_FIELD_NUMBER: _builtins.int
+    STRIDE_FIELD_NUMBER: _builtins.int
+    PART_FIELD_NUMBER: _builtins.int
+    PARTS_FIELD_NUMBER: _builtins.int
+    REVISED_FIELD_NUMBER: _builtins.int
+    EDITS_FIELD_NUMBER: _builtins.int
+    CHECKS_ROOM_FIELD_NUMBER: _builtins.int
+    OMITS_FIELD_NUMBER: _builtins.int
+    HAS_RUNS_FIELD_NUMBER: _builtins.int
+    HAS_PLANS_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    first_block: _builtins.int
+    blocks: _builtins.int
+    placement_epoch: _builtins.int
+    stride: _builtins.int
+    part: _builtins.int
+    parts: _builtins.int
+    revised: _builtins.bool
+    checks_room: _builtins.bool
+    omits: _builtins.bool
+    has_runs: _builtins.bool
+    has_plans: _builtins.bool
+    @_builtins.property
+    def spec(self) -> Global___ModelSpec: ...
+    @_builtins.property
+    def edits(self) -> Global___Edits: ...
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        spec: global___ModelSpec | None = ...,
-        first_block: builtins.int = ...,
-        blocks: builtins.int = ...,
-        placement_epoch: builtins.int = ...,
-        stride: builtins.int = ...,
-        part: builtins.int = ...,
-        parts: builtins.int = ...,
-        revised: builtins.bool = ...,
-        edits: global___Edits | None = ...,
-        checks_room: builtins.bool = ...,
-        omits: builtins.bool = ...,
-        has_runs: builtins.bool = ...,
-        has_plans: builtins.bool = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        spec: Global___ModelSpec | None = ...,
+        first_block: _builtins.int = ...,
+        blocks: _builtins.int = ...,
+        placement_epoch: _builtins.int = ...,
+        stride: _builtins.int = ...,
+        part: _builtins.int = ...,
+        parts: _builtins.int = ...,
+        revised: _builtins.bool = ...,
+        edits: Global___Edits | None = ...,
+        checks_room: _builtins.bool = ...,
+        omits: _builtins.bool = ...,
+        has_runs: _builtins.bool = ...,
+        has_plans: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["edits", b"edits", "spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "checks_room", b"checks_room", "edits", b"edits", "first_block", b"first_block", "generation", b"generation", "has_plans", b"has_plans", "has_runs", b"has_runs", "model", b"model", "omits", b"omits", "part", b"part", "parts", b"parts", "placement_epoch", b"placement_epoch", "revised", b"revised", "spec", b"spec", "stride", b"stride"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["edits", b"edits", "spec", b"spec"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "checks_room", b"checks_room", "edits", b"edits", "first_block", b"first_block", "generation", b"generation", "has_plans", b"has_plans", "has_runs", b"has_runs", "model", b"model", "omits", b"omits", "part", b"part", "parts", b"parts", "placement_epoch", b"placement_epoch", "revised", b"revised", "spec", b"spec", "stride", b"stride"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CreateShard = CreateShard
+Global___CreateShard: _TypeAlias = CreateShard  # noqa: Y015
 
-@typing.final
-class Edits(google.protobuf.message.Message):
+@_typing.final
+class Edits(_message.Message):
     """Only in snapshots: the number of applied EditRows, the version at the last one, and the IDs of the latest ones.
     `fences` is the number of applied FenceEdits.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    COUNT_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    RECENT_FIELD_NUMBER: builtins.int
-    FENCES_FIELD_NUMBER: builtins.int
-    count: builtins.int
-    version: builtins.int
-    fences: builtins.int
-    @property
-    def recent(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]: ...
+    COUNT_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    RECENT_FIELD_NUMBER: _builtins.int
+    FENCES_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
+    version: _builtins.int
+    fences: _builtins.int
+    @_builtins.property
+    def recent(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
         self,
         *,
-        count: builtins.int = ...,
-        version: builtins.int = ...,
-        recent: collections.abc.Iterable[builtins.bytes] | None = ...,
-        fences: builtins.int = ...,
+        count: _builtins.int = ...,
+        version: _builtins.int = ...,
+        recent: _abc.Iterable[_builtins.bytes] | None = ...,
+        fences: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["count", b"count", "fences", b"fences", "recent", b"recent", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["count", b"count", "fences", b"fences", "recent", b"recent", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Edits = Edits
+Global___Edits: _TypeAlias = Edits  # noqa: Y015
 
-@typing.final
-class EditRows(google.protobuf.message.Message):
+@_typing.final
+class EditRows(_message.Message):
     """Writes the page's rows and deletes its evicted keys. `after` is a count of edits from before the first attempt.
     If `fences` is set, from a FindRowsResponse, the edit is rejected once the group has applied another FenceEdits.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    TABLE_FIELD_NUMBER: builtins.int
-    PAGE_FIELD_NUMBER: builtins.int
-    EDIT_ID_FIELD_NUMBER: builtins.int
-    AFTER_FIELD_NUMBER: builtins.int
-    FENCES_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    table: builtins.int
-    page: builtins.bytes
-    edit_id: builtins.bytes
-    after: builtins.int
-    fences: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    TABLE_FIELD_NUMBER: _builtins.int
+    PAGE_FIELD_NUMBER: _builtins.int
+    EDIT_ID_FIELD_NUMBER: _builtins.int
+    AFTER_FIELD_NUMBER: _builtins.int
+    FENCES_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    table: _builtins.int
+    page: _builtins.bytes
+    edit_id: _builtins.bytes
+    after: _builtins.int
+    fences: _builtins.int
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        table: builtins.int = ...,
-        page: builtins.bytes = ...,
-        edit_id: builtins.bytes = ...,
-        after: builtins.int = ...,
-        fences: builtins.int | None = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        table: _builtins.int = ...,
+        page: _builtins.bytes = ...,
+        edit_id: _builtins.bytes = ...,
+        after: _builtins.int = ...,
+        fences: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_fences", b"_fences", "fences", b"fences"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_fences", b"_fences", "after", b"after", "edit_id", b"edit_id", "fences", b"fences", "generation", b"generation", "model", b"model", "page", b"page", "table", b"table"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_fences", b"_fences"]) -> typing.Literal["fences"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_fences", b"_fences", "fences", b"fences"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_fences", b"_fences", "after", b"after", "edit_id", b"edit_id", "fences", b"fences", "generation", b"generation", "model", b"model", "page", b"page", "table", b"table"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__fences: _TypeAlias = _typing.Literal["fences"]  # noqa: Y015
+    _WhichOneofArgType__fences: _TypeAlias = _typing.Literal["_fences", b"_fences"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__fences) -> _WhichOneofReturnType__fences | None: ...
 
-global___EditRows = EditRows
+Global___EditRows: _TypeAlias = EditRows  # noqa: Y015
 
-@typing.final
-class FenceEdits(google.protobuf.message.Message):
+@_typing.final
+class FenceEdits(_message.Message):
     """Rejects the edits that are under way, because a copy is about to replace the model."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "model", b"model"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "model", b"model"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___FenceEdits = FenceEdits
+Global___FenceEdits: _TypeAlias = FenceEdits  # noqa: Y015
 
-@typing.final
-class ReviseTables(google.protobuf.message.Message):
+@_typing.final
+class ReviseTables(_message.Message):
     """Raises each table's max_rows to at least the given number. In a data group, it also switches the tables to the revised
     rules for FTRL, admission and expiry. The tables at the positions `dropping` get when_full="drop". After `checks_room`,
     a data group rejects an update that does not fit into any other table. None of these effects is ever undone.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    MAX_ROWS_FIELD_NUMBER: builtins.int
-    DROPPING_FIELD_NUMBER: builtins.int
-    CHECKS_ROOM_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    checks_room: builtins.bool
-    @property
-    def max_rows(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
-    @property
-    def dropping(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    MAX_ROWS_FIELD_NUMBER: _builtins.int
+    DROPPING_FIELD_NUMBER: _builtins.int
+    CHECKS_ROOM_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    checks_room: _builtins.bool
+    @_builtins.property
+    def max_rows(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def dropping(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        max_rows: collections.abc.Iterable[builtins.int] | None = ...,
-        dropping: collections.abc.Iterable[builtins.int] | None = ...,
-        checks_room: builtins.bool = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        max_rows: _abc.Iterable[_builtins.int] | None = ...,
+        dropping: _abc.Iterable[_builtins.int] | None = ...,
+        checks_room: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["checks_room", b"checks_room", "dropping", b"dropping", "generation", b"generation", "max_rows", b"max_rows", "model", b"model"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks_room", b"checks_room", "dropping", b"dropping", "generation", b"generation", "max_rows", b"max_rows", "model", b"model"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReviseTables = ReviseTables
+Global___ReviseTables: _TypeAlias = ReviseTables  # noqa: Y015
 
-@typing.final
-class LoadRows(google.protobuf.message.Message):
+@_typing.final
+class LoadRows(_message.Message):
     """A page of initial rows. `table` is the table's position in the spec. A higher epoch discards the rows of lower
     epochs.
     `clocks` holds one u64 per rank, and is set when the checkpoint is from asynchronous training.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    EPOCH_FIELD_NUMBER: builtins.int
-    TABLE_FIELD_NUMBER: builtins.int
-    PAGE_FIELD_NUMBER: builtins.int
-    CLOCKS_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    epoch: builtins.int
-    table: builtins.int
-    page: builtins.bytes
-    clocks: builtins.bytes
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    TABLE_FIELD_NUMBER: _builtins.int
+    PAGE_FIELD_NUMBER: _builtins.int
+    CLOCKS_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    epoch: _builtins.int
+    table: _builtins.int
+    page: _builtins.bytes
+    clocks: _builtins.bytes
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        epoch: builtins.int = ...,
-        table: builtins.int = ...,
-        page: builtins.bytes = ...,
-        clocks: builtins.bytes = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        table: _builtins.int = ...,
+        page: _builtins.bytes = ...,
+        clocks: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["clocks", b"clocks", "epoch", b"epoch", "generation", b"generation", "model", b"model", "page", b"page", "table", b"table"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clocks", b"clocks", "epoch", b"epoch", "generation", b"generation", "model", b"model", "page", b"page", "table", b"table"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LoadRows = LoadRows
+Global___LoadRows: _TypeAlias = LoadRows  # noqa: Y015
 
-@typing.final
-class OpenShard(google.protobuf.message.Message):
+@_typing.final
+class OpenShard(_message.Message):
     """`check_only` only checks that all blocks have values of that epoch. Group 0 checks all groups before it opens a
     model, so that no group opens for an epoch that another group cannot complete.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    INITIALIZATION_EPOCH_FIELD_NUMBER: builtins.int
-    CHECK_ONLY_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    initialization_epoch: builtins.int
-    check_only: builtins.bool
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    INITIALIZATION_EPOCH_FIELD_NUMBER: _builtins.int
+    CHECK_ONLY_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    initialization_epoch: _builtins.int
+    check_only: _builtins.bool
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        initialization_epoch: builtins.int = ...,
-        check_only: builtins.bool = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        initialization_epoch: _builtins.int = ...,
+        check_only: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["check_only", b"check_only", "generation", b"generation", "initialization_epoch", b"initialization_epoch", "model", b"model"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_only", b"check_only", "generation", b"generation", "initialization_epoch", b"initialization_epoch", "model", b"model"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___OpenShard = OpenShard
+Global___OpenShard: _TypeAlias = OpenShard  # noqa: Y015
 
-@typing.final
-class SetView(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SetView(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    VIEW_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    @property
-    def view(self) -> global___View: ...
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    @_builtins.property
+    def view(self) -> Global___View: ...
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        view: global___View | None = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        view: Global___View | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["view", b"view"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "model", b"model", "view", b"view"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["view", b"view"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "model", b"model", "view", b"view"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetView = SetView
+Global___SetView: _TypeAlias = SetView  # noqa: Y015
 
-@typing.final
-class HoldShard(google.protobuf.message.Message):
+@_typing.final
+class HoldShard(_message.Message):
     """Prevents updates from `step` onwards until change `number` is resolved. `check_only` responds without changing
     anything.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    NUMBER_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    CHECK_ONLY_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    number: builtins.int
-    step: builtins.int
-    check_only: builtins.bool
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    CHECK_ONLY_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    number: _builtins.int
+    step: _builtins.int
+    check_only: _builtins.bool
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        number: builtins.int = ...,
-        step: builtins.int = ...,
-        check_only: builtins.bool = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        number: _builtins.int = ...,
+        step: _builtins.int = ...,
+        check_only: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["check_only", b"check_only", "generation", b"generation", "model", b"model", "number", b"number", "step", b"step"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check_only", b"check_only", "generation", b"generation", "model", b"model", "number", b"number", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___HoldShard = HoldShard
+Global___HoldShard: _TypeAlias = HoldShard  # noqa: Y015
 
-@typing.final
-class SetRate(google.protobuf.message.Message):
+@_typing.final
+class SetRate(_message.Message):
     """Sets the learning rate from that step onwards. It ends the hold with that number, which must be at the same step."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    NUMBER_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    LEARNING_RATE_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    number: builtins.int
-    step: builtins.int
-    learning_rate: builtins.float
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    LEARNING_RATE_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    number: _builtins.int
+    step: _builtins.int
+    learning_rate: _builtins.float
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        number: builtins.int = ...,
-        step: builtins.int = ...,
-        learning_rate: builtins.float = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        number: _builtins.int = ...,
+        step: _builtins.int = ...,
+        learning_rate: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "learning_rate", b"learning_rate", "model", b"model", "number", b"number", "step", b"step"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "learning_rate", b"learning_rate", "model", b"model", "number", b"number", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetRate = SetRate
+Global___SetRate: _TypeAlias = SetRate  # noqa: Y015
 
-@typing.final
-class ShardCommand(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ShardCommand(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CREATE_FIELD_NUMBER: builtins.int
-    OPEN_FIELD_NUMBER: builtins.int
-    SET_VIEW_FIELD_NUMBER: builtins.int
-    HOLD_FIELD_NUMBER: builtins.int
-    SET_RATE_FIELD_NUMBER: builtins.int
-    PIN_FIELD_NUMBER: builtins.int
-    UNPIN_FIELD_NUMBER: builtins.int
-    DELETE_FIELD_NUMBER: builtins.int
-    LOAD_FIELD_NUMBER: builtins.int
-    ADD_GATHERED_FIELD_NUMBER: builtins.int
-    PUT_STATE_FIELD_NUMBER: builtins.int
-    APPLY_STAGED_FIELD_NUMBER: builtins.int
-    LOAD_ROWS_FIELD_NUMBER: builtins.int
-    REVISE_TABLES_FIELD_NUMBER: builtins.int
-    EDIT_ROWS_FIELD_NUMBER: builtins.int
-    FENCE_EDITS_FIELD_NUMBER: builtins.int
-    @property
-    def create(self) -> global___CreateShard: ...
-    @property
-    def open(self) -> global___OpenShard: ...
-    @property
-    def set_view(self) -> global___SetView: ...
-    @property
-    def hold(self) -> global___HoldShard: ...
-    @property
-    def set_rate(self) -> global___SetRate: ...
-    @property
-    def pin(self) -> global___PinShard: ...
-    @property
-    def unpin(self) -> global___UnpinShard: ...
-    @property
-    def delete(self) -> global___DeleteShard: ...
-    @property
-    def load(self) -> global___LoadShard: ...
-    @property
-    def add_gathered(self) -> global___AddGathered: ...
-    @property
-    def put_state(self) -> global___PutState: ...
-    @property
-    def apply_staged(self) -> global___ApplyStaged: ...
-    @property
-    def load_rows(self) -> global___LoadRows: ...
-    @property
-    def revise_tables(self) -> global___ReviseTables: ...
-    @property
-    def edit_rows(self) -> global___EditRows: ...
-    @property
-    def fence_edits(self) -> global___FenceEdits: ...
+    CREATE_FIELD_NUMBER: _builtins.int
+    OPEN_FIELD_NUMBER: _builtins.int
+    SET_VIEW_FIELD_NUMBER: _builtins.int
+    HOLD_FIELD_NUMBER: _builtins.int
+    SET_RATE_FIELD_NUMBER: _builtins.int
+    PIN_FIELD_NUMBER: _builtins.int
+    UNPIN_FIELD_NUMBER: _builtins.int
+    DELETE_FIELD_NUMBER: _builtins.int
+    LOAD_FIELD_NUMBER: _builtins.int
+    ADD_GATHERED_FIELD_NUMBER: _builtins.int
+    PUT_STATE_FIELD_NUMBER: _builtins.int
+    APPLY_STAGED_FIELD_NUMBER: _builtins.int
+    LOAD_ROWS_FIELD_NUMBER: _builtins.int
+    REVISE_TABLES_FIELD_NUMBER: _builtins.int
+    EDIT_ROWS_FIELD_NUMBER: _builtins.int
+    FENCE_EDITS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def create(self) -> Global___CreateShard: ...
+    @_builtins.property
+    def open(self) -> Global___OpenShard: ...
+    @_builtins.property
+    def set_view(self) -> Global___SetView: ...
+    @_builtins.property
+    def hold(self) -> Global___HoldShard: ...
+    @_builtins.property
+    def set_rate(self) -> Global___SetRate: ...
+    @_builtins.property
+    def pin(self) -> Global___PinShard: ...
+    @_builtins.property
+    def unpin(self) -> Global___UnpinShard: ...
+    @_builtins.property
+    def delete(self) -> Global___DeleteShard: ...
+    @_builtins.property
+    def load(self) -> Global___LoadShard: ...
+    @_builtins.property
+    def add_gathered(self) -> Global___AddGathered: ...
+    @_builtins.property
+    def put_state(self) -> Global___PutState: ...
+    @_builtins.property
+    def apply_staged(self) -> Global___ApplyStaged: ...
+    @_builtins.property
+    def load_rows(self) -> Global___LoadRows: ...
+    @_builtins.property
+    def revise_tables(self) -> Global___ReviseTables: ...
+    @_builtins.property
+    def edit_rows(self) -> Global___EditRows: ...
+    @_builtins.property
+    def fence_edits(self) -> Global___FenceEdits: ...
     def __init__(
         self,
         *,
-        create: global___CreateShard | None = ...,
-        open: global___OpenShard | None = ...,
-        set_view: global___SetView | None = ...,
-        hold: global___HoldShard | None = ...,
-        set_rate: global___SetRate | None = ...,
-        pin: global___PinShard | None = ...,
-        unpin: global___UnpinShard | None = ...,
-        delete: global___DeleteShard | None = ...,
-        load: global___LoadShard | None = ...,
-        add_gathered: global___AddGathered | None = ...,
-        put_state: global___PutState | None = ...,
-        apply_staged: global___ApplyStaged | None = ...,
-        load_rows: global___LoadRows | None = ...,
-        revise_tables: global___ReviseTables | None = ...,
-        edit_rows: global___EditRows | None = ...,
-        fence_edits: global___FenceEdits | None = ...,
+        create: Global___CreateShard | None = ...,
+        open: Global___OpenShard | None = ...,
+        set_view: Global___SetView | None = ...,
+        hold: Global___HoldShard | None = ...,
+        set_rate: Global___SetRate | None = ...,
+        pin: Global___PinShard | None = ...,
+        unpin: Global___UnpinShard | None = ...,
+        delete: Global___DeleteShard | None = ...,
+        load: Global___LoadShard | None = ...,
+        add_gathered: Global___AddGathered | None = ...,
+        put_state: Global___PutState | None = ...,
+        apply_staged: Global___ApplyStaged | None = ...,
+        load_rows: Global___LoadRows | None = ...,
+        revise_tables: Global___ReviseTables | None = ...,
+        edit_rows: Global___EditRows | None = ...,
+        fence_edits: Global___FenceEdits | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "apply_staged", b"apply_staged", "create", b"create", "delete", b"delete", "edit_rows", b"edit_rows", "fence_edits", b"fence_edits", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "revise_tables", b"revise_tables", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["add_gathered", b"add_gathered", "apply_staged", b"apply_staged", "create", b"create", "delete", b"delete", "edit_rows", b"edit_rows", "fence_edits", b"fence_edits", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "revise_tables", b"revise_tables", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["create", "open", "set_view", "hold", "set_rate", "pin", "unpin", "delete", "load", "add_gathered", "put_state", "apply_staged", "load_rows", "revise_tables", "edit_rows", "fence_edits"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_gathered", b"add_gathered", "apply_staged", b"apply_staged", "create", b"create", "delete", b"delete", "edit_rows", b"edit_rows", "fence_edits", b"fence_edits", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "revise_tables", b"revise_tables", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_gathered", b"add_gathered", "apply_staged", b"apply_staged", "create", b"create", "delete", b"delete", "edit_rows", b"edit_rows", "fence_edits", b"fence_edits", "hold", b"hold", "kind", b"kind", "load", b"load", "load_rows", b"load_rows", "open", b"open", "pin", b"pin", "put_state", b"put_state", "revise_tables", b"revise_tables", "set_rate", b"set_rate", "set_view", b"set_view", "unpin", b"unpin"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["create", "open", "set_view", "hold", "set_rate", "pin", "unpin", "delete", "load", "add_gathered", "put_state", "apply_staged", "load_rows", "revise_tables", "edit_rows", "fence_edits"]  # noqa: Y015
+    _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
-global___ShardCommand = ShardCommand
+Global___ShardCommand: _TypeAlias = ShardCommand  # noqa: Y015
 
-@typing.final
-class ApplyStaged(google.protobuf.message.Message):
+@_typing.final
+class ApplyStaged(_message.Message):
     """Applies the staged sums of these blocks. `norm` is the norm of the entire mean gradient. A `norm` of -1 skips the
     step, and -2 means that the gradient is not clipped.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    VIEW_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    NORM_FIELD_NUMBER: builtins.int
-    BLOCKS_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    view: builtins.int
-    step: builtins.int
-    norm: builtins.float
-    @property
-    def blocks(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    NORM_FIELD_NUMBER: _builtins.int
+    BLOCKS_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    view: _builtins.int
+    step: _builtins.int
+    norm: _builtins.float
+    @_builtins.property
+    def blocks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        view: builtins.int = ...,
-        step: builtins.int = ...,
-        norm: builtins.float = ...,
-        blocks: collections.abc.Iterable[builtins.int] | None = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        view: _builtins.int = ...,
+        step: _builtins.int = ...,
+        norm: _builtins.float = ...,
+        blocks: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["blocks", b"blocks", "generation", b"generation", "model", b"model", "norm", b"norm", "step", b"step", "view", b"view"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["blocks", b"blocks", "generation", b"generation", "model", b"model", "norm", b"norm", "step", b"step", "view", b"view"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ApplyStaged = ApplyStaged
+Global___ApplyStaged: _TypeAlias = ApplyStaged  # noqa: Y015
 
-@typing.final
-class DeleteShard(google.protobuf.message.Message):
+@_typing.final
+class DeleteShard(_message.Message):
     """Deletes the model from the group. Every model with an ID below `settled` has been created in all groups, so the group
     rejects a late command to create such a model if it does not have it.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    SETTLED_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    settled: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    SETTLED_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    settled: _builtins.int
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        settled: builtins.int = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        settled: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "model", b"model", "settled", b"settled"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "model", b"model", "settled", b"settled"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteShard = DeleteShard
+Global___DeleteShard: _TypeAlias = DeleteShard  # noqa: Y015
 
-@typing.final
-class LoadShard(google.protobuf.message.Message):
+@_typing.final
+class LoadShard(_message.Message):
     """Creates a shard from a checkpoint. Its blocks start at version `step`, and wait for all parts of their state."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CREATE_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    RATES_FIELD_NUMBER: builtins.int
-    step: builtins.int
-    @property
-    def create(self) -> global___CreateShard: ...
-    @property
-    def rates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RateFrom]: ...
+    CREATE_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    RATES_FIELD_NUMBER: _builtins.int
+    step: _builtins.int
+    @_builtins.property
+    def create(self) -> Global___CreateShard: ...
+    @_builtins.property
+    def rates(self) -> _containers.RepeatedCompositeFieldContainer[Global___RateFrom]: ...
     def __init__(
         self,
         *,
-        create: global___CreateShard | None = ...,
-        step: builtins.int = ...,
-        rates: collections.abc.Iterable[global___RateFrom] | None = ...,
+        create: Global___CreateShard | None = ...,
+        step: _builtins.int = ...,
+        rates: _abc.Iterable[Global___RateFrom] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["create", b"create"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["create", b"create", "rates", b"rates", "step", b"step"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["create", b"create"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["create", b"create", "rates", b"rates", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LoadShard = LoadShard
+Global___LoadShard: _TypeAlias = LoadShard  # noqa: Y015
 
-@typing.final
-class PinShard(google.protobuf.message.Message):
+@_typing.final
+class PinShard(_message.Message):
     """Retains version `step` of every block, with its optimizer state, until the pin ends. Raising a pin's step drops the
     state that it retained.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    NUMBER_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    number: builtins.int
-    step: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    number: _builtins.int
+    step: _builtins.int
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        number: builtins.int = ...,
-        step: builtins.int = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        number: _builtins.int = ...,
+        step: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "model", b"model", "number", b"number", "step", b"step"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "model", b"model", "number", b"number", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PinShard = PinShard
+Global___PinShard: _TypeAlias = PinShard  # noqa: Y015
 
-@typing.final
-class UnpinShard(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class UnpinShard(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    NUMBER_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    number: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    number: _builtins.int
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        number: builtins.int = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        number: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "model", b"model", "number", b"number"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "model", b"model", "number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___UnpinShard = UnpinShard
+Global___UnpinShard: _TypeAlias = UnpinShard  # noqa: Y015
 
-@typing.final
-class ShardResult(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ShardResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    OK_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    MESSAGE_FIELD_NUMBER: builtins.int
-    LOWEST_VERSION_FIELD_NUMBER: builtins.int
-    VIEW_FIELD_NUMBER: builtins.int
-    HIGHEST_VERSION_FIELD_NUMBER: builtins.int
-    AHEAD_FIELD_NUMBER: builtins.int
-    ok: builtins.bool
-    reason: builtins.str
-    message: builtins.str
-    lowest_version: builtins.int
-    view: builtins.int
-    highest_version: builtins.int
-    @property
-    def ahead(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Blocks]:
+    OK_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    LOWEST_VERSION_FIELD_NUMBER: _builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    HIGHEST_VERSION_FIELD_NUMBER: _builtins.int
+    AHEAD_FIELD_NUMBER: _builtins.int
+    ok: _builtins.bool
+    reason: _builtins.str
+    message: _builtins.str
+    lowest_version: _builtins.int
+    view: _builtins.int
+    highest_version: _builtins.int
+    @_builtins.property
+    def ahead(self) -> _containers.RepeatedCompositeFieldContainer[Global___Blocks]:
         """In ROUNDS mode, the blocks that are above the lowest version."""
 
     def __init__(
         self,
         *,
-        ok: builtins.bool = ...,
-        reason: builtins.str = ...,
-        message: builtins.str = ...,
-        lowest_version: builtins.int = ...,
-        view: builtins.int = ...,
-        highest_version: builtins.int = ...,
-        ahead: collections.abc.Iterable[global___Blocks] | None = ...,
+        ok: _builtins.bool = ...,
+        reason: _builtins.str = ...,
+        message: _builtins.str = ...,
+        lowest_version: _builtins.int = ...,
+        view: _builtins.int = ...,
+        highest_version: _builtins.int = ...,
+        ahead: _abc.Iterable[Global___Blocks] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["ahead", b"ahead", "highest_version", b"highest_version", "lowest_version", b"lowest_version", "message", b"message", "ok", b"ok", "reason", b"reason", "view", b"view"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ahead", b"ahead", "highest_version", b"highest_version", "lowest_version", b"lowest_version", "message", b"message", "ok", b"ok", "reason", b"reason", "view", b"view"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ShardResult = ShardResult
+Global___ShardResult: _TypeAlias = ShardResult  # noqa: Y015
 
-@typing.final
-class RateFrom(google.protobuf.message.Message):
+@_typing.final
+class RateFrom(_message.Message):
     """A learning rate that applies from `step` onwards."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STEP_FIELD_NUMBER: builtins.int
-    LEARNING_RATE_FIELD_NUMBER: builtins.int
-    step: builtins.int
-    learning_rate: builtins.float
+    STEP_FIELD_NUMBER: _builtins.int
+    LEARNING_RATE_FIELD_NUMBER: _builtins.int
+    step: _builtins.int
+    learning_rate: _builtins.float
     def __init__(
         self,
         *,
-        step: builtins.int = ...,
-        learning_rate: builtins.float = ...,
+        step: _builtins.int = ...,
+        learning_rate: _builtins.float = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["learning_rate", b"learning_rate", "step", b"step"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["learning_rate", b"learning_rate", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RateFrom = RateFrom
+Global___RateFrom: _TypeAlias = RateFrom  # noqa: Y015
 
-@typing.final
-class ShardSteps(google.protobuf.message.Message):
+@_typing.final
+class ShardSteps(_message.Message):
     """The step-dependent state of a shard. It follows the shard's view in a data group's snapshot."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HOLD_NUMBER_FIELD_NUMBER: builtins.int
-    HOLD_STEP_FIELD_NUMBER: builtins.int
-    RATE_NUMBER_FIELD_NUMBER: builtins.int
-    RATES_FIELD_NUMBER: builtins.int
-    PIN_NUMBER_FIELD_NUMBER: builtins.int
-    PIN_STEP_FIELD_NUMBER: builtins.int
-    PINS_ENDED_FIELD_NUMBER: builtins.int
-    hold_number: builtins.int
+    HOLD_NUMBER_FIELD_NUMBER: _builtins.int
+    HOLD_STEP_FIELD_NUMBER: _builtins.int
+    RATE_NUMBER_FIELD_NUMBER: _builtins.int
+    RATES_FIELD_NUMBER: _builtins.int
+    PIN_NUMBER_FIELD_NUMBER: _builtins.int
+    PIN_STEP_FIELD_NUMBER: _builtins.int
+    PINS_ENDED_FIELD_NUMBER: _builtins.int
+    hold_number: _builtins.int
     """0 if there is no hold."""
-    hold_step: builtins.int
-    rate_number: builtins.int
+    hold_step: _builtins.int
+    rate_number: _builtins.int
     """The number of the last rate change."""
-    pin_number: builtins.int
+    pin_number: _builtins.int
     """0 if there is no pin."""
-    pin_step: builtins.int
-    pins_ended: builtins.int
+    pin_step: _builtins.int
+    pins_ended: _builtins.int
     """All pins up to this number have ended."""
-    @property
-    def rates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RateFrom]:
+    @_builtins.property
+    def rates(self) -> _containers.RepeatedCompositeFieldContainer[Global___RateFrom]:
         """In ascending order of step."""
 
     def __init__(
         self,
         *,
-        hold_number: builtins.int = ...,
-        hold_step: builtins.int = ...,
-        rate_number: builtins.int = ...,
-        rates: collections.abc.Iterable[global___RateFrom] | None = ...,
-        pin_number: builtins.int = ...,
-        pin_step: builtins.int = ...,
-        pins_ended: builtins.int = ...,
+        hold_number: _builtins.int = ...,
+        hold_step: _builtins.int = ...,
+        rate_number: _builtins.int = ...,
+        rates: _abc.Iterable[Global___RateFrom] | None = ...,
+        pin_number: _builtins.int = ...,
+        pin_step: _builtins.int = ...,
+        pins_ended: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["hold_number", b"hold_number", "hold_step", b"hold_step", "pin_number", b"pin_number", "pin_step", b"pin_step", "pins_ended", b"pins_ended", "rate_number", b"rate_number", "rates", b"rates"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["hold_number", b"hold_number", "hold_step", b"hold_step", "pin_number", b"pin_number", "pin_step", b"pin_step", "pins_ended", b"pins_ended", "rate_number", b"rate_number", "rates", b"rates"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ShardSteps = ShardSteps
+Global___ShardSteps: _TypeAlias = ShardSteps  # noqa: Y015
 
-@typing.final
-class ShardsDeleted(google.protobuf.message.Message):
+@_typing.final
+class ShardsDeleted(_message.Message):
     """`models` lists the deleted IDs from `settled` onwards, in ascending order."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SETTLED_FIELD_NUMBER: builtins.int
-    MODELS_FIELD_NUMBER: builtins.int
-    settled: builtins.int
-    @property
-    def models(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    SETTLED_FIELD_NUMBER: _builtins.int
+    MODELS_FIELD_NUMBER: _builtins.int
+    settled: _builtins.int
+    @_builtins.property
+    def models(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
-        settled: builtins.int = ...,
-        models: collections.abc.Iterable[builtins.int] | None = ...,
+        settled: _builtins.int = ...,
+        models: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["models", b"models", "settled", b"settled"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["models", b"models", "settled", b"settled"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ShardsDeleted = ShardsDeleted
+Global___ShardsDeleted: _TypeAlias = ShardsDeleted  # noqa: Y015
 
-@typing.final
-class RegisterNode(google.protobuf.message.Message):
+@_typing.final
+class RegisterNode(_message.Message):
     """`closes` closes the cluster if it is new."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    NODE_UUID_FIELD_NUMBER: builtins.int
-    CLOSES_FIELD_NUMBER: builtins.int
-    EXPIRES_FIELD_NUMBER: builtins.int
-    node: builtins.int
-    address: builtins.str
-    node_uuid: builtins.bytes
-    closes: builtins.bool
-    expires: builtins.bool
+    NODE_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    NODE_UUID_FIELD_NUMBER: _builtins.int
+    CLOSES_FIELD_NUMBER: _builtins.int
+    EXPIRES_FIELD_NUMBER: _builtins.int
+    node: _builtins.int
+    address: _builtins.str
+    node_uuid: _builtins.bytes
+    closes: _builtins.bool
+    expires: _builtins.bool
     def __init__(
         self,
         *,
-        node: builtins.int = ...,
-        address: builtins.str = ...,
-        node_uuid: builtins.bytes = ...,
-        closes: builtins.bool = ...,
-        expires: builtins.bool = ...,
+        node: _builtins.int = ...,
+        address: _builtins.str = ...,
+        node_uuid: _builtins.bytes = ...,
+        closes: _builtins.bool = ...,
+        expires: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "closes", b"closes", "expires", b"expires", "node", b"node", "node_uuid", b"node_uuid"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "closes", b"closes", "expires", b"expires", "node", b"node", "node_uuid", b"node_uuid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RegisterNode = RegisterNode
+Global___RegisterNode: _TypeAlias = RegisterNode  # noqa: Y015
 
-@typing.final
-class OpenCluster(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class OpenCluster(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___OpenCluster = OpenCluster
+Global___OpenCluster: _TypeAlias = OpenCluster  # noqa: Y015
 
-@typing.final
-class WantedMove(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class WantedMove(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    TO_NODE_FIELD_NUMBER: builtins.int
-    OLD_REPLICA_FIELD_NUMBER: builtins.int
-    FROM_NODE_FIELD_NUMBER: builtins.int
-    FROM_UUID_FIELD_NUMBER: builtins.int
-    REPLICA_MIN_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    to_node: builtins.int
-    old_replica: builtins.int
-    from_node: builtins.int
-    from_uuid: builtins.bytes
-    replica_min: builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    TO_NODE_FIELD_NUMBER: _builtins.int
+    OLD_REPLICA_FIELD_NUMBER: _builtins.int
+    FROM_NODE_FIELD_NUMBER: _builtins.int
+    FROM_UUID_FIELD_NUMBER: _builtins.int
+    REPLICA_MIN_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    to_node: _builtins.int
+    old_replica: _builtins.int
+    from_node: _builtins.int
+    from_uuid: _builtins.bytes
+    replica_min: _builtins.int
     """The lowest ID for the new replica. The group's own log records which IDs were used."""
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        to_node: builtins.int = ...,
-        old_replica: builtins.int = ...,
-        from_node: builtins.int = ...,
-        from_uuid: builtins.bytes = ...,
-        replica_min: builtins.int = ...,
+        group: _builtins.int = ...,
+        to_node: _builtins.int = ...,
+        old_replica: _builtins.int = ...,
+        from_node: _builtins.int = ...,
+        from_uuid: _builtins.bytes = ...,
+        replica_min: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["from_node", b"from_node", "from_uuid", b"from_uuid", "group", b"group", "old_replica", b"old_replica", "replica_min", b"replica_min", "to_node", b"to_node"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["from_node", b"from_node", "from_uuid", b"from_uuid", "group", b"group", "old_replica", b"old_replica", "replica_min", b"replica_min", "to_node", b"to_node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___WantedMove = WantedMove
+Global___WantedMove: _TypeAlias = WantedMove  # noqa: Y015
 
-@typing.final
-class ReshapeCommand(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReshapeCommand(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WHY_FIELD_NUMBER: builtins.int
-    NODES_FIELD_NUMBER: builtins.int
-    MOVES_FIELD_NUMBER: builtins.int
-    CANCEL_FIELD_NUMBER: builtins.int
-    REPLICAS_FIELD_NUMBER: builtins.int
-    why: builtins.str
-    replicas: builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    MOVES_FIELD_NUMBER: _builtins.int
+    CANCEL_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    why: _builtins.str
+    replicas: _builtins.int
     """The new number of replicas per group, or 0 to keep it."""
-    @property
-    def nodes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___NodeDescription]:
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeDescription]:
         """The new descriptions of the nodes."""
 
-    @property
-    def moves(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___WantedMove]: ...
-    @property
-    def cancel(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___WantedMove]: ...
+    @_builtins.property
+    def cancel(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The groups whose moves are cancelled."""
 
     def __init__(
         self,
         *,
-        why: builtins.str = ...,
-        nodes: collections.abc.Iterable[global___NodeDescription] | None = ...,
-        moves: collections.abc.Iterable[global___WantedMove] | None = ...,
-        cancel: collections.abc.Iterable[builtins.int] | None = ...,
-        replicas: builtins.int = ...,
+        why: _builtins.str = ...,
+        nodes: _abc.Iterable[Global___NodeDescription] | None = ...,
+        moves: _abc.Iterable[Global___WantedMove] | None = ...,
+        cancel: _abc.Iterable[_builtins.int] | None = ...,
+        replicas: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cancel", b"cancel", "moves", b"moves", "nodes", b"nodes", "replicas", b"replicas", "why", b"why"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancel", b"cancel", "moves", b"moves", "nodes", b"nodes", "replicas", b"replicas", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReshapeCommand = ReshapeCommand
+Global___ReshapeCommand: _TypeAlias = ReshapeCommand  # noqa: Y015
 
-@typing.final
-class MoveAdvanced(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MoveAdvanced(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MOVE_FIELD_NUMBER: builtins.int
-    STAGE_FIELD_NUMBER: builtins.int
-    move: builtins.int
-    stage: builtins.int
+    MOVE_FIELD_NUMBER: _builtins.int
+    STAGE_FIELD_NUMBER: _builtins.int
+    move: _builtins.int
+    stage: _builtins.int
     def __init__(
         self,
         *,
-        move: builtins.int = ...,
-        stage: builtins.int = ...,
+        move: _builtins.int = ...,
+        stage: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["move", b"move", "stage", b"stage"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["move", b"move", "stage", b"stage"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MoveAdvanced = MoveAdvanced
+Global___MoveAdvanced: _TypeAlias = MoveAdvanced  # noqa: Y015
 
-@typing.final
-class MoveEnded(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MoveEnded(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MOVE_FIELD_NUMBER: builtins.int
-    MEMBERS_FIELD_NUMBER: builtins.int
-    DONE_FIELD_NUMBER: builtins.int
-    move: builtins.int
-    done: builtins.bool
-    @property
-    def members(self) -> global___GroupMembers: ...
+    MOVE_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    DONE_FIELD_NUMBER: _builtins.int
+    move: _builtins.int
+    done: _builtins.bool
+    @_builtins.property
+    def members(self) -> Global___GroupMembers: ...
     def __init__(
         self,
         *,
-        move: builtins.int = ...,
-        members: global___GroupMembers | None = ...,
-        done: builtins.bool = ...,
+        move: _builtins.int = ...,
+        members: Global___GroupMembers | None = ...,
+        done: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["members", b"members"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["done", b"done", "members", b"members", "move", b"move"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["members", b"members"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["done", b"done", "members", b"members", "move", b"move"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MoveEnded = MoveEnded
+Global___MoveEnded: _TypeAlias = MoveEnded  # noqa: Y015
 
-@typing.final
-class LeftoverDeleted(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LeftoverDeleted(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    REPLICA_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    replica: builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    REPLICA_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    replica: _builtins.int
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        replica: builtins.int = ...,
+        group: _builtins.int = ...,
+        replica: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["group", b"group", "replica", b"replica"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "replica", b"replica"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LeftoverDeleted = LeftoverDeleted
+Global___LeftoverDeleted: _TypeAlias = LeftoverDeleted  # noqa: Y015
 
-@typing.final
-class NodeRemoved(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class NodeRemoved(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_FIELD_NUMBER: builtins.int
-    NODE_UUID_FIELD_NUMBER: builtins.int
-    node: builtins.int
-    node_uuid: builtins.bytes
+    NODE_FIELD_NUMBER: _builtins.int
+    NODE_UUID_FIELD_NUMBER: _builtins.int
+    node: _builtins.int
+    node_uuid: _builtins.bytes
     def __init__(
         self,
         *,
-        node: builtins.int = ...,
-        node_uuid: builtins.bytes = ...,
+        node: _builtins.int = ...,
+        node_uuid: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["node", b"node", "node_uuid", b"node_uuid"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node", b"node", "node_uuid", b"node_uuid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___NodeRemoved = NodeRemoved
+Global___NodeRemoved: _TypeAlias = NodeRemoved  # noqa: Y015
 
-@typing.final
-class ExpireLease(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExpireLease(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    RANK_FIELD_NUMBER: builtins.int
-    LEASE_EPOCH_FIELD_NUMBER: builtins.int
-    INITIALIZATION_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    rank: builtins.int
-    lease_epoch: builtins.int
-    initialization: builtins.bool
+    MODEL_FIELD_NUMBER: _builtins.int
+    RANK_FIELD_NUMBER: _builtins.int
+    LEASE_EPOCH_FIELD_NUMBER: _builtins.int
+    INITIALIZATION_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    rank: _builtins.int
+    lease_epoch: _builtins.int
+    initialization: _builtins.bool
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        rank: builtins.int = ...,
-        lease_epoch: builtins.int = ...,
-        initialization: builtins.bool = ...,
+        model: _builtins.int = ...,
+        rank: _builtins.int = ...,
+        lease_epoch: _builtins.int = ...,
+        initialization: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["initialization", b"initialization", "lease_epoch", b"lease_epoch", "model", b"model", "rank", b"rank"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["initialization", b"initialization", "lease_epoch", b"lease_epoch", "model", b"model", "rank", b"rank"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ExpireLease = ExpireLease
+Global___ExpireLease: _TypeAlias = ExpireLease  # noqa: Y015
 
-@typing.final
-class ShardCreated(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ShardCreated(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    GROUP_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    group: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    group: _builtins.int
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        group: builtins.int = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        group: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "group", b"group", "model", b"model"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "group", b"group", "model", b"model"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ShardCreated = ShardCreated
+Global___ShardCreated: _TypeAlias = ShardCreated  # noqa: Y015
 
-@typing.final
-class ModelOpened(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ModelOpened(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    EPOCH_FIELD_NUMBER: builtins.int
-    REPLACES_FIELD_NUMBER: builtins.int
-    VIEW_FIELD_NUMBER: builtins.int
-    REPLACEMENT_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    epoch: builtins.int
-    replaces: builtins.int
-    view: builtins.int
-    replacement: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    EPOCH_FIELD_NUMBER: _builtins.int
+    REPLACES_FIELD_NUMBER: _builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    REPLACEMENT_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    epoch: _builtins.int
+    replaces: _builtins.int
+    view: _builtins.int
+    replacement: _builtins.int
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        epoch: builtins.int = ...,
-        replaces: builtins.int = ...,
-        view: builtins.int = ...,
-        replacement: builtins.int = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        epoch: _builtins.int = ...,
+        replaces: _builtins.int = ...,
+        view: _builtins.int = ...,
+        replacement: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["epoch", b"epoch", "generation", b"generation", "model", b"model", "replacement", b"replacement", "replaces", b"replaces", "view", b"view"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "generation", b"generation", "model", b"model", "replacement", b"replacement", "replaces", b"replaces", "view", b"view"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ModelOpened = ModelOpened
+Global___ModelOpened: _TypeAlias = ModelOpened  # noqa: Y015
 
-@typing.final
-class ChangeRate(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ChangeRate(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    LEARNING_RATE_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    learning_rate: builtins.float
-    step: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    LEARNING_RATE_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    learning_rate: _builtins.float
+    step: _builtins.int
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        learning_rate: builtins.float = ...,
-        step: builtins.int = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        learning_rate: _builtins.float = ...,
+        step: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "learning_rate", b"learning_rate", "model", b"model", "step", b"step"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "learning_rate", b"learning_rate", "model", b"model", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ChangeRate = ChangeRate
+Global___ChangeRate: _TypeAlias = ChangeRate  # noqa: Y015
 
-@typing.final
-class RateAdvanced(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RateAdvanced(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    NUMBER_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    STAGE_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    number: builtins.int
-    step: builtins.int
-    stage: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    STAGE_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    number: _builtins.int
+    step: _builtins.int
+    stage: _builtins.int
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        number: builtins.int = ...,
-        step: builtins.int = ...,
-        stage: builtins.int = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        number: _builtins.int = ...,
+        step: _builtins.int = ...,
+        stage: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "model", b"model", "number", b"number", "stage", b"stage", "step", b"step"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "model", b"model", "number", b"number", "stage", b"stage", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RateAdvanced = RateAdvanced
+Global___RateAdvanced: _TypeAlias = RateAdvanced  # noqa: Y015
 
-@typing.final
-class PinWish(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PinWish(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    step: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    step: _builtins.int
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        step: builtins.int = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        step: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "model", b"model", "step", b"step"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "model", b"model", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PinWish = PinWish
+Global___PinWish: _TypeAlias = PinWish  # noqa: Y015
 
-@typing.final
-class PinAdvanced(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PinAdvanced(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    NUMBER_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    STAGE_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    number: builtins.int
-    step: builtins.int
-    stage: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    STAGE_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    number: _builtins.int
+    step: _builtins.int
+    stage: _builtins.int
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        number: builtins.int = ...,
-        step: builtins.int = ...,
-        stage: builtins.int = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        number: _builtins.int = ...,
+        step: _builtins.int = ...,
+        stage: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "model", b"model", "number", b"number", "stage", b"stage", "step", b"step"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "model", b"model", "number", b"number", "stage", b"stage", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PinAdvanced = PinAdvanced
+Global___PinAdvanced: _TypeAlias = PinAdvanced  # noqa: Y015
 
-@typing.final
-class ReleasePinWish(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ReleasePinWish(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    NUMBER_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    number: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    number: _builtins.int
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        number: builtins.int = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        number: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "model", b"model", "number", b"number"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "model", b"model", "number", b"number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ReleasePinWish = ReleasePinWish
+Global___ReleasePinWish: _TypeAlias = ReleasePinWish  # noqa: Y015
 
-@typing.final
-class TakeCut(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TakeCut(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    PINS_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    @property
-    def pins(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PinWish]: ...
+    SESSION_FIELD_NUMBER: _builtins.int
+    PINS_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    @_builtins.property
+    def pins(self) -> _containers.RepeatedCompositeFieldContainer[Global___PinWish]: ...
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        pins: collections.abc.Iterable[global___PinWish] | None = ...,
+        session: _builtins.int = ...,
+        pins: _abc.Iterable[Global___PinWish] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["pins", b"pins", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pins", b"pins", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TakeCut = TakeCut
+Global___TakeCut: _TypeAlias = TakeCut  # noqa: Y015
 
-@typing.final
-class DeleteModelWish(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class DeleteModelWish(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    FORCE_FIELD_NUMBER: builtins.int
-    LOADING_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    force: builtins.bool
-    loading: builtins.bool
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    LOADING_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    force: _builtins.bool
+    loading: _builtins.bool
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        force: builtins.bool = ...,
-        loading: builtins.bool = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        force: _builtins.bool = ...,
+        loading: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["force", b"force", "generation", b"generation", "loading", b"loading", "model", b"model"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "generation", b"generation", "loading", b"loading", "model", b"model"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteModelWish = DeleteModelWish
+Global___DeleteModelWish: _TypeAlias = DeleteModelWish  # noqa: Y015
 
-@typing.final
-class ShardDeleted(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ShardDeleted(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GROUP_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    group: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    group: _builtins.int
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        group: builtins.int = ...,
+        model: _builtins.int = ...,
+        group: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["group", b"group", "model", b"model"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "model", b"model"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ShardDeleted = ShardDeleted
+Global___ShardDeleted: _TypeAlias = ShardDeleted  # noqa: Y015
 
-@typing.final
-class LoadModelWish(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LoadModelWish(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SPEC_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    RATES_FIELD_NUMBER: builtins.int
-    CHANGES_FIELD_NUMBER: builtins.int
-    step: builtins.int
-    changes: builtins.bool
-    @property
-    def spec(self) -> global___ModelSpec: ...
-    @property
-    def rates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RateFrom]: ...
+    SPEC_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    RATES_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    step: _builtins.int
+    changes: _builtins.bool
+    @_builtins.property
+    def spec(self) -> Global___ModelSpec: ...
+    @_builtins.property
+    def rates(self) -> _containers.RepeatedCompositeFieldContainer[Global___RateFrom]: ...
     def __init__(
         self,
         *,
-        spec: global___ModelSpec | None = ...,
-        step: builtins.int = ...,
-        rates: collections.abc.Iterable[global___RateFrom] | None = ...,
-        changes: builtins.bool = ...,
+        spec: Global___ModelSpec | None = ...,
+        step: _builtins.int = ...,
+        rates: _abc.Iterable[Global___RateFrom] | None = ...,
+        changes: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["spec", b"spec"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["changes", b"changes", "rates", b"rates", "spec", b"spec", "step", b"step"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["spec", b"spec"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "rates", b"rates", "spec", b"spec", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LoadModelWish = LoadModelWish
+Global___LoadModelWish: _TypeAlias = LoadModelWish  # noqa: Y015
 
-@typing.final
-class AddScalars(google.protobuf.message.Message):
+@_typing.final
+class AddScalars(_message.Message):
     """Adds points to the curves of a model's scalars. In a snapshot, it has the entire curves. `run` is the model's `origin`,
     or else its ID.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RUN_FIELD_NUMBER: builtins.int
-    SCALARS_FIELD_NUMBER: builtins.int
-    run: builtins.int
-    @property
-    def scalars(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ScalarSeries]: ...
+    RUN_FIELD_NUMBER: _builtins.int
+    SCALARS_FIELD_NUMBER: _builtins.int
+    run: _builtins.int
+    @_builtins.property
+    def scalars(self) -> _containers.RepeatedCompositeFieldContainer[Global___ScalarSeries]: ...
     def __init__(
         self,
         *,
-        run: builtins.int = ...,
-        scalars: collections.abc.Iterable[global___ScalarSeries] | None = ...,
+        run: _builtins.int = ...,
+        scalars: _abc.Iterable[Global___ScalarSeries] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["run", b"run", "scalars", b"scalars"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["run", b"run", "scalars", b"scalars"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___AddScalars = AddScalars
+Global___AddScalars: _TypeAlias = AddScalars  # noqa: Y015
 
-@typing.final
-class CatalogueCommand(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CatalogueCommand(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    SECRET_DIGEST_FIELD_NUMBER: builtins.int
-    REGISTER_NODE_FIELD_NUMBER: builtins.int
-    OPEN_SESSION_FIELD_NUMBER: builtins.int
-    CREATE_MODEL_FIELD_NUMBER: builtins.int
-    SHARD_CREATED_FIELD_NUMBER: builtins.int
-    CLAIM_INITIALIZATION_FIELD_NUMBER: builtins.int
-    MODEL_OPENED_FIELD_NUMBER: builtins.int
-    CLAIM_RANK_FIELD_NUMBER: builtins.int
-    RELEASE_RANK_FIELD_NUMBER: builtins.int
-    EXPIRE_LEASE_FIELD_NUMBER: builtins.int
-    RESHAPE_FIELD_NUMBER: builtins.int
-    MOVE_ADVANCED_FIELD_NUMBER: builtins.int
-    MOVE_ENDED_FIELD_NUMBER: builtins.int
-    LEFTOVER_DELETED_FIELD_NUMBER: builtins.int
-    NODE_REMOVED_FIELD_NUMBER: builtins.int
-    CHANGE_RATE_FIELD_NUMBER: builtins.int
-    RATE_ADVANCED_FIELD_NUMBER: builtins.int
-    PIN_FIELD_NUMBER: builtins.int
-    PIN_ADVANCED_FIELD_NUMBER: builtins.int
-    RELEASE_PIN_FIELD_NUMBER: builtins.int
-    DELETE_MODEL_FIELD_NUMBER: builtins.int
-    SHARD_DELETED_FIELD_NUMBER: builtins.int
-    LOAD_MODEL_FIELD_NUMBER: builtins.int
-    PUBLISH_FIELD_NUMBER: builtins.int
-    ROLL_BACK_FIELD_NUMBER: builtins.int
-    SET_ROSTER_FIELD_NUMBER: builtins.int
-    CREATE_TOKEN_FIELD_NUMBER: builtins.int
-    REVOKE_TOKEN_FIELD_NUMBER: builtins.int
-    RESTORE_HISTORY_FIELD_NUMBER: builtins.int
-    TAKE_CUT_FIELD_NUMBER: builtins.int
-    OPEN_CLUSTER_FIELD_NUMBER: builtins.int
-    RECORD_FACTS_FIELD_NUMBER: builtins.int
-    RECORD_ABSENCES_FIELD_NUMBER: builtins.int
-    GROUP_SHRUNK_FIELD_NUMBER: builtins.int
-    ACQUIRE_LOCK_FIELD_NUMBER: builtins.int
-    END_CLAIM_FIELD_NUMBER: builtins.int
-    RAISE_LOCK_TOKEN_FIELD_NUMBER: builtins.int
-    PASS_BARRIER_FIELD_NUMBER: builtins.int
-    REVISE_TABLES_FIELD_NUMBER: builtins.int
-    ADD_SCALARS_FIELD_NUMBER: builtins.int
-    PLACEMENT_RULE_FIELD_NUMBER: builtins.int
-    PLACEMENT_GROUPS_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    sequence: builtins.int
-    secret_digest: builtins.bytes
-    placement_rule: builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    SECRET_DIGEST_FIELD_NUMBER: _builtins.int
+    REGISTER_NODE_FIELD_NUMBER: _builtins.int
+    OPEN_SESSION_FIELD_NUMBER: _builtins.int
+    CREATE_MODEL_FIELD_NUMBER: _builtins.int
+    SHARD_CREATED_FIELD_NUMBER: _builtins.int
+    CLAIM_INITIALIZATION_FIELD_NUMBER: _builtins.int
+    MODEL_OPENED_FIELD_NUMBER: _builtins.int
+    CLAIM_RANK_FIELD_NUMBER: _builtins.int
+    RELEASE_RANK_FIELD_NUMBER: _builtins.int
+    EXPIRE_LEASE_FIELD_NUMBER: _builtins.int
+    RESHAPE_FIELD_NUMBER: _builtins.int
+    MOVE_ADVANCED_FIELD_NUMBER: _builtins.int
+    MOVE_ENDED_FIELD_NUMBER: _builtins.int
+    LEFTOVER_DELETED_FIELD_NUMBER: _builtins.int
+    NODE_REMOVED_FIELD_NUMBER: _builtins.int
+    CHANGE_RATE_FIELD_NUMBER: _builtins.int
+    RATE_ADVANCED_FIELD_NUMBER: _builtins.int
+    PIN_FIELD_NUMBER: _builtins.int
+    PIN_ADVANCED_FIELD_NUMBER: _builtins.int
+    RELEASE_PIN_FIELD_NUMBER: _builtins.int
+    DELETE_MODEL_FIELD_NUMBER: _builtins.int
+    SHARD_DELETED_FIELD_NUMBER: _builtins.int
+    LOAD_MODEL_FIELD_NUMBER: _builtins.int
+    PUBLISH_FIELD_NUMBER: _builtins.int
+    ROLL_BACK_FIELD_NUMBER: _builtins.int
+    SET_ROSTER_FIELD_NUMBER: _builtins.int
+    CREATE_TOKEN_FIELD_NUMBER: _builtins.int
+    REVOKE_TOKEN_FIELD_NUMBER: _builtins.int
+    RESTORE_HISTORY_FIELD_NUMBER: _builtins.int
+    TAKE_CUT_FIELD_NUMBER: _builtins.int
+    OPEN_CLUSTER_FIELD_NUMBER: _builtins.int
+    RECORD_FACTS_FIELD_NUMBER: _builtins.int
+    RECORD_ABSENCES_FIELD_NUMBER: _builtins.int
+    GROUP_SHRUNK_FIELD_NUMBER: _builtins.int
+    ACQUIRE_LOCK_FIELD_NUMBER: _builtins.int
+    END_CLAIM_FIELD_NUMBER: _builtins.int
+    RAISE_LOCK_TOKEN_FIELD_NUMBER: _builtins.int
+    PASS_BARRIER_FIELD_NUMBER: _builtins.int
+    REVISE_TABLES_FIELD_NUMBER: _builtins.int
+    ADD_SCALARS_FIELD_NUMBER: _builtins.int
+    PLACEMENT_RULE_FIELD_NUMBER: _builtins.int
+    PLACEMENT_GROUPS_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    sequence: _builtins.int
+    secret_digest: _builtins.bytes
+    placement_rule: _builtins.int
     """How create_model and load_model assign blocks to groups: 0 for even ranges, 1 by bytes, or 2 for stripes. Other
     values are rejected.
     """
-    @property
-    def register_node(self) -> global___RegisterNode: ...
-    @property
-    def open_session(self) -> global___OpenSessionRequest: ...
-    @property
-    def create_model(self) -> global___ModelSpec: ...
-    @property
-    def shard_created(self) -> global___ShardCreated: ...
-    @property
-    def claim_initialization(self) -> global___ClaimInitializationRequest: ...
-    @property
-    def model_opened(self) -> global___ModelOpened: ...
-    @property
-    def claim_rank(self) -> global___ClaimRankRequest: ...
-    @property
-    def release_rank(self) -> global___ReleaseRankRequest: ...
-    @property
-    def expire_lease(self) -> global___ExpireLease: ...
-    @property
-    def reshape(self) -> global___ReshapeCommand: ...
-    @property
-    def move_advanced(self) -> global___MoveAdvanced: ...
-    @property
-    def move_ended(self) -> global___MoveEnded: ...
-    @property
-    def leftover_deleted(self) -> global___LeftoverDeleted: ...
-    @property
-    def node_removed(self) -> global___NodeRemoved: ...
-    @property
-    def change_rate(self) -> global___ChangeRate: ...
-    @property
-    def rate_advanced(self) -> global___RateAdvanced: ...
-    @property
-    def pin(self) -> global___PinWish: ...
-    @property
-    def pin_advanced(self) -> global___PinAdvanced: ...
-    @property
-    def release_pin(self) -> global___ReleasePinWish: ...
-    @property
-    def delete_model(self) -> global___DeleteModelWish: ...
-    @property
-    def shard_deleted(self) -> global___ShardDeleted: ...
-    @property
-    def load_model(self) -> global___LoadModelWish: ...
-    @property
-    def publish(self) -> global___PublishVersion: ...
-    @property
-    def roll_back(self) -> global___RollBack: ...
-    @property
-    def set_roster(self) -> global___SetRoster: ...
-    @property
-    def create_token(self) -> global___AccessToken: ...
-    @property
-    def revoke_token(self) -> global___RevokeToken: ...
-    @property
-    def restore_history(self) -> global___RestoreHistory: ...
-    @property
-    def take_cut(self) -> global___TakeCut: ...
-    @property
-    def open_cluster(self) -> global___OpenCluster: ...
-    @property
-    def record_facts(self) -> global___ClusterFacts: ...
-    @property
-    def record_absences(self) -> global___Absences: ...
-    @property
-    def group_shrunk(self) -> global___GroupMembers: ...
-    @property
-    def acquire_lock(self) -> global___AcquireLock: ...
-    @property
-    def end_claim(self) -> global___EndClaim: ...
-    @property
-    def raise_lock_token(self) -> global___RaiseLockToken: ...
-    @property
-    def pass_barrier(self) -> global___PassBarrier: ...
-    @property
-    def revise_tables(self) -> global___ReviseTables: ...
-    @property
-    def add_scalars(self) -> global___AddScalars: ...
-    @property
-    def placement_groups(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def register_node(self) -> Global___RegisterNode: ...
+    @_builtins.property
+    def open_session(self) -> Global___OpenSessionRequest: ...
+    @_builtins.property
+    def create_model(self) -> Global___ModelSpec: ...
+    @_builtins.property
+    def shard_created(self) -> Global___ShardCreated: ...
+    @_builtins.property
+    def claim_initialization(self) -> Global___ClaimInitializationRequest: ...
+    @_builtins.property
+    def model_opened(self) -> Global___ModelOpened: ...
+    @_builtins.property
+    def claim_rank(self) -> Global___ClaimRankRequest: ...
+    @_builtins.property
+    def release_rank(self) -> Global___ReleaseRankRequest: ...
+    @_builtins.property
+    def expire_lease(self) -> Global___ExpireLease: ...
+    @_builtins.property
+    def reshape(self) -> Global___ReshapeCommand: ...
+    @_builtins.property
+    def move_advanced(self) -> Global___MoveAdvanced: ...
+    @_builtins.property
+    def move_ended(self) -> Global___MoveEnded: ...
+    @_builtins.property
+    def leftover_deleted(self) -> Global___LeftoverDeleted: ...
+    @_builtins.property
+    def node_removed(self) -> Global___NodeRemoved: ...
+    @_builtins.property
+    def change_rate(self) -> Global___ChangeRate: ...
+    @_builtins.property
+    def rate_advanced(self) -> Global___RateAdvanced: ...
+    @_builtins.property
+    def pin(self) -> Global___PinWish: ...
+    @_builtins.property
+    def pin_advanced(self) -> Global___PinAdvanced: ...
+    @_builtins.property
+    def release_pin(self) -> Global___ReleasePinWish: ...
+    @_builtins.property
+    def delete_model(self) -> Global___DeleteModelWish: ...
+    @_builtins.property
+    def shard_deleted(self) -> Global___ShardDeleted: ...
+    @_builtins.property
+    def load_model(self) -> Global___LoadModelWish: ...
+    @_builtins.property
+    def publish(self) -> Global___PublishVersion: ...
+    @_builtins.property
+    def roll_back(self) -> Global___RollBack: ...
+    @_builtins.property
+    def set_roster(self) -> Global___SetRoster: ...
+    @_builtins.property
+    def create_token(self) -> Global___AccessToken: ...
+    @_builtins.property
+    def revoke_token(self) -> Global___RevokeToken: ...
+    @_builtins.property
+    def restore_history(self) -> Global___RestoreHistory: ...
+    @_builtins.property
+    def take_cut(self) -> Global___TakeCut: ...
+    @_builtins.property
+    def open_cluster(self) -> Global___OpenCluster: ...
+    @_builtins.property
+    def record_facts(self) -> Global___ClusterFacts: ...
+    @_builtins.property
+    def record_absences(self) -> Global___Absences: ...
+    @_builtins.property
+    def group_shrunk(self) -> Global___GroupMembers: ...
+    @_builtins.property
+    def acquire_lock(self) -> Global___AcquireLock: ...
+    @_builtins.property
+    def end_claim(self) -> Global___EndClaim: ...
+    @_builtins.property
+    def raise_lock_token(self) -> Global___RaiseLockToken: ...
+    @_builtins.property
+    def pass_barrier(self) -> Global___PassBarrier: ...
+    @_builtins.property
+    def revise_tables(self) -> Global___ReviseTables: ...
+    @_builtins.property
+    def add_scalars(self) -> Global___AddScalars: ...
+    @_builtins.property
+    def placement_groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The data groups that the model of create_model or load_model uses. If this is empty, it may use all."""
 
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        sequence: builtins.int = ...,
-        secret_digest: builtins.bytes = ...,
-        register_node: global___RegisterNode | None = ...,
-        open_session: global___OpenSessionRequest | None = ...,
-        create_model: global___ModelSpec | None = ...,
-        shard_created: global___ShardCreated | None = ...,
-        claim_initialization: global___ClaimInitializationRequest | None = ...,
-        model_opened: global___ModelOpened | None = ...,
-        claim_rank: global___ClaimRankRequest | None = ...,
-        release_rank: global___ReleaseRankRequest | None = ...,
-        expire_lease: global___ExpireLease | None = ...,
-        reshape: global___ReshapeCommand | None = ...,
-        move_advanced: global___MoveAdvanced | None = ...,
-        move_ended: global___MoveEnded | None = ...,
-        leftover_deleted: global___LeftoverDeleted | None = ...,
-        node_removed: global___NodeRemoved | None = ...,
-        change_rate: global___ChangeRate | None = ...,
-        rate_advanced: global___RateAdvanced | None = ...,
-        pin: global___PinWish | None = ...,
-        pin_advanced: global___PinAdvanced | None = ...,
-        release_pin: global___ReleasePinWish | None = ...,
-        delete_model: global___DeleteModelWish | None = ...,
-        shard_deleted: global___ShardDeleted | None = ...,
-        load_model: global___LoadModelWish | None = ...,
-        publish: global___PublishVersion | None = ...,
-        roll_back: global___RollBack | None = ...,
-        set_roster: global___SetRoster | None = ...,
-        create_token: global___AccessToken | None = ...,
-        revoke_token: global___RevokeToken | None = ...,
-        restore_history: global___RestoreHistory | None = ...,
-        take_cut: global___TakeCut | None = ...,
-        open_cluster: global___OpenCluster | None = ...,
-        record_facts: global___ClusterFacts | None = ...,
-        record_absences: global___Absences | None = ...,
-        group_shrunk: global___GroupMembers | None = ...,
-        acquire_lock: global___AcquireLock | None = ...,
-        end_claim: global___EndClaim | None = ...,
-        raise_lock_token: global___RaiseLockToken | None = ...,
-        pass_barrier: global___PassBarrier | None = ...,
-        revise_tables: global___ReviseTables | None = ...,
-        add_scalars: global___AddScalars | None = ...,
-        placement_rule: builtins.int = ...,
-        placement_groups: collections.abc.Iterable[builtins.int] | None = ...,
+        session: _builtins.int = ...,
+        sequence: _builtins.int = ...,
+        secret_digest: _builtins.bytes = ...,
+        register_node: Global___RegisterNode | None = ...,
+        open_session: Global___OpenSessionRequest | None = ...,
+        create_model: Global___ModelSpec | None = ...,
+        shard_created: Global___ShardCreated | None = ...,
+        claim_initialization: Global___ClaimInitializationRequest | None = ...,
+        model_opened: Global___ModelOpened | None = ...,
+        claim_rank: Global___ClaimRankRequest | None = ...,
+        release_rank: Global___ReleaseRankRequest | None = ...,
+        expire_lease: Global___ExpireLease | None = ...,
+        reshape: Global___ReshapeCommand | None = ...,
+        move_advanced: Global___MoveAdvanced | None = ...,
+        move_ended: Global___MoveEnded | None = ...,
+        leftover_deleted: Global___LeftoverDeleted | None = ...,
+        node_removed: Global___NodeRemoved | None = ...,
+        change_rate: Global___ChangeRate | None = ...,
+        rate_advanced: Global___RateAdvanced | None = ...,
+        pin: Global___PinWish | None = ...,
+        pin_advanced: Global___PinAdvanced | None = ...,
+        release_pin: Global___ReleasePinWish | None = ...,
+        delete_model: Global___DeleteModelWish | None = ...,
+        shard_deleted: Global___ShardDeleted | None = ...,
+        load_model: Global___LoadModelWish | None = ...,
+        publish: Global___PublishVersion | None = ...,
+        roll_back: Global___RollBack | None = ...,
+        set_roster: Global___SetRoster | None = ...,
+        create_token: Global___AccessToken | None = ...,
+        revoke_token: Global___RevokeToken | None = ...,
+        restore_history: Global___RestoreHistory | None = ...,
+        take_cut: Global___TakeCut | None = ...,
+        open_cluster: Global___OpenCluster | None = ...,
+        record_facts: Global___ClusterFacts | None = ...,
+        record_absences: Global___Absences | None = ...,
+        group_shrunk: Global___GroupMembers | None = ...,
+        acquire_lock: Global___AcquireLock | None = ...,
+        end_claim: Global___EndClaim | None = ...,
+        raise_lock_token: Global___RaiseLockToken | None = ...,
+        pass_barrier: Global___PassBarrier | None = ...,
+        revise_tables: Global___ReviseTables | None = ...,
+        add_scalars: Global___AddScalars | None = ...,
+        placement_rule: _builtins.int = ...,
+        placement_groups: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "add_scalars", b"add_scalars", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "group_shrunk", b"group_shrunk", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "record_absences", b"record_absences", "record_facts", b"record_facts", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["acquire_lock", b"acquire_lock", "add_scalars", b"add_scalars", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "group_shrunk", b"group_shrunk", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "placement_groups", b"placement_groups", "placement_rule", b"placement_rule", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "record_absences", b"record_absences", "record_facts", b"record_facts", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "secret_digest", b"secret_digest", "sequence", b"sequence", "session", b"session", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["register_node", "open_session", "create_model", "shard_created", "claim_initialization", "model_opened", "claim_rank", "release_rank", "expire_lease", "reshape", "move_advanced", "move_ended", "leftover_deleted", "node_removed", "change_rate", "rate_advanced", "pin", "pin_advanced", "release_pin", "delete_model", "shard_deleted", "load_model", "publish", "roll_back", "set_roster", "create_token", "revoke_token", "restore_history", "take_cut", "open_cluster", "record_facts", "record_absences", "group_shrunk", "acquire_lock", "end_claim", "raise_lock_token", "pass_barrier", "revise_tables", "add_scalars"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["acquire_lock", b"acquire_lock", "add_scalars", b"add_scalars", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "group_shrunk", b"group_shrunk", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "record_absences", b"record_absences", "record_facts", b"record_facts", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acquire_lock", b"acquire_lock", "add_scalars", b"add_scalars", "change_rate", b"change_rate", "claim_initialization", b"claim_initialization", "claim_rank", b"claim_rank", "create_model", b"create_model", "create_token", b"create_token", "delete_model", b"delete_model", "end_claim", b"end_claim", "expire_lease", b"expire_lease", "group_shrunk", b"group_shrunk", "kind", b"kind", "leftover_deleted", b"leftover_deleted", "load_model", b"load_model", "model_opened", b"model_opened", "move_advanced", b"move_advanced", "move_ended", b"move_ended", "node_removed", b"node_removed", "open_cluster", b"open_cluster", "open_session", b"open_session", "pass_barrier", b"pass_barrier", "pin", b"pin", "pin_advanced", b"pin_advanced", "placement_groups", b"placement_groups", "placement_rule", b"placement_rule", "publish", b"publish", "raise_lock_token", b"raise_lock_token", "rate_advanced", b"rate_advanced", "record_absences", b"record_absences", "record_facts", b"record_facts", "register_node", b"register_node", "release_pin", b"release_pin", "release_rank", b"release_rank", "reshape", b"reshape", "restore_history", b"restore_history", "revise_tables", b"revise_tables", "revoke_token", b"revoke_token", "roll_back", b"roll_back", "secret_digest", b"secret_digest", "sequence", b"sequence", "session", b"session", "set_roster", b"set_roster", "shard_created", b"shard_created", "shard_deleted", b"shard_deleted", "take_cut", b"take_cut"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["register_node", "open_session", "create_model", "shard_created", "claim_initialization", "model_opened", "claim_rank", "release_rank", "expire_lease", "reshape", "move_advanced", "move_ended", "leftover_deleted", "node_removed", "change_rate", "rate_advanced", "pin", "pin_advanced", "release_pin", "delete_model", "shard_deleted", "load_model", "publish", "roll_back", "set_roster", "create_token", "revoke_token", "restore_history", "take_cut", "open_cluster", "record_facts", "record_absences", "group_shrunk", "acquire_lock", "end_claim", "raise_lock_token", "pass_barrier", "revise_tables", "add_scalars"]  # noqa: Y015
+    _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
-global___CatalogueCommand = CatalogueCommand
+Global___CatalogueCommand: _TypeAlias = CatalogueCommand  # noqa: Y015
 
-@typing.final
-class SetRoster(google.protobuf.message.Message):
+@_typing.final
+class SetRoster(_message.Message):
     """`view` is the number of the preceding view, and the command is rejected if the current view differs. An empty
     `members` ends the round's roster so that it can be rebuilt. `before` then lists the blocks that had already applied
     the round.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    VIEW_FIELD_NUMBER: builtins.int
-    ROUND_FIELD_NUMBER: builtins.int
-    MEMBERS_FIELD_NUMBER: builtins.int
-    BEFORE_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    view: builtins.int
-    round: builtins.int
-    @property
-    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RosterMember]: ...
-    @property
-    def before(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Blocks]: ...
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    ROUND_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    view: _builtins.int
+    round: _builtins.int
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___RosterMember]: ...
+    @_builtins.property
+    def before(self) -> _containers.RepeatedCompositeFieldContainer[Global___Blocks]: ...
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        view: builtins.int = ...,
-        round: builtins.int = ...,
-        members: collections.abc.Iterable[global___RosterMember] | None = ...,
-        before: collections.abc.Iterable[global___Blocks] | None = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        view: _builtins.int = ...,
+        round: _builtins.int = ...,
+        members: _abc.Iterable[Global___RosterMember] | None = ...,
+        before: _abc.Iterable[Global___Blocks] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["before", b"before", "generation", b"generation", "members", b"members", "model", b"model", "round", b"round", "view", b"view"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "generation", b"generation", "members", b"members", "model", b"model", "round", b"round", "view", b"view"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetRoster = SetRoster
+Global___SetRoster: _TypeAlias = SetRoster  # noqa: Y015
 
-@typing.final
-class CatalogueResult(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CatalogueResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    OK_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    MESSAGE_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    VIEW_FIELD_NUMBER: builtins.int
-    HOLDER_FIELD_NUMBER: builtins.int
-    CONDITION_FIELD_NUMBER: builtins.int
-    ok: builtins.bool
-    reason: builtins.str
-    message: builtins.str
-    value: builtins.int
-    holder: builtins.str
-    condition: builtins.str
-    @property
-    def model(self) -> global___ModelDescription: ...
-    @property
-    def view(self) -> global___View: ...
+    OK_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    CONDITION_FIELD_NUMBER: _builtins.int
+    ok: _builtins.bool
+    reason: _builtins.str
+    message: _builtins.str
+    value: _builtins.int
+    holder: _builtins.str
+    condition: _builtins.str
+    @_builtins.property
+    def model(self) -> Global___ModelDescription: ...
+    @_builtins.property
+    def view(self) -> Global___View: ...
     def __init__(
         self,
         *,
-        ok: builtins.bool = ...,
-        reason: builtins.str = ...,
-        message: builtins.str = ...,
-        value: builtins.int = ...,
-        model: global___ModelDescription | None = ...,
-        view: global___View | None = ...,
-        holder: builtins.str = ...,
-        condition: builtins.str = ...,
+        ok: _builtins.bool = ...,
+        reason: _builtins.str = ...,
+        message: _builtins.str = ...,
+        value: _builtins.int = ...,
+        model: Global___ModelDescription | None = ...,
+        view: Global___View | None = ...,
+        holder: _builtins.str = ...,
+        condition: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["model", b"model", "view", b"view"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["condition", b"condition", "holder", b"holder", "message", b"message", "model", b"model", "ok", b"ok", "reason", b"reason", "value", b"value", "view", b"view"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["model", b"model", "view", b"view"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "holder", b"holder", "message", b"message", "model", b"model", "ok", b"ok", "reason", b"reason", "value", b"value", "view", b"view"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CatalogueResult = CatalogueResult
+Global___CatalogueResult: _TypeAlias = CatalogueResult  # noqa: Y015
 
-@typing.final
-class CatalogueHeader(google.protobuf.message.Message):
+@_typing.final
+class CatalogueHeader(_message.Message):
     """---- the snapshot of group 0, which is a sequence of length-prefixed records"""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FORMAT_FIELD_NUMBER: builtins.int
-    NEXT_MODEL_FIELD_NUMBER: builtins.int
-    NEXT_SESSION_FIELD_NUMBER: builtins.int
-    NEXT_MOVE_FIELD_NUMBER: builtins.int
-    DIRECTORY_FIELD_NUMBER: builtins.int
-    CLOSED_FIELD_NUMBER: builtins.int
-    LAST_LOCK_TOKEN_FIELD_NUMBER: builtins.int
-    FACTS_FIELD_NUMBER: builtins.int
-    ABSENCES_FIELD_NUMBER: builtins.int
-    REPLICAS_FIELD_NUMBER: builtins.int
-    format: builtins.int
-    next_model: builtins.int
-    next_session: builtins.int
-    next_move: builtins.int
-    directory: builtins.int
-    closed: builtins.bool
-    last_lock_token: builtins.int
-    replicas: builtins.int
-    @property
-    def facts(self) -> global___ClusterFacts: ...
-    @property
-    def absences(self) -> global___Absences: ...
+    FORMAT_FIELD_NUMBER: _builtins.int
+    NEXT_MODEL_FIELD_NUMBER: _builtins.int
+    NEXT_SESSION_FIELD_NUMBER: _builtins.int
+    NEXT_MOVE_FIELD_NUMBER: _builtins.int
+    DIRECTORY_FIELD_NUMBER: _builtins.int
+    CLOSED_FIELD_NUMBER: _builtins.int
+    LAST_LOCK_TOKEN_FIELD_NUMBER: _builtins.int
+    FACTS_FIELD_NUMBER: _builtins.int
+    ABSENCES_FIELD_NUMBER: _builtins.int
+    REPLICAS_FIELD_NUMBER: _builtins.int
+    format: _builtins.int
+    next_model: _builtins.int
+    next_session: _builtins.int
+    next_move: _builtins.int
+    directory: _builtins.int
+    closed: _builtins.bool
+    last_lock_token: _builtins.int
+    replicas: _builtins.int
+    @_builtins.property
+    def facts(self) -> Global___ClusterFacts: ...
+    @_builtins.property
+    def absences(self) -> Global___Absences: ...
     def __init__(
         self,
         *,
-        format: builtins.int = ...,
-        next_model: builtins.int = ...,
-        next_session: builtins.int = ...,
-        next_move: builtins.int = ...,
-        directory: builtins.int = ...,
-        closed: builtins.bool = ...,
-        last_lock_token: builtins.int = ...,
-        facts: global___ClusterFacts | None = ...,
-        absences: global___Absences | None = ...,
-        replicas: builtins.int = ...,
+        format: _builtins.int = ...,
+        next_model: _builtins.int = ...,
+        next_session: _builtins.int = ...,
+        next_move: _builtins.int = ...,
+        directory: _builtins.int = ...,
+        closed: _builtins.bool = ...,
+        last_lock_token: _builtins.int = ...,
+        facts: Global___ClusterFacts | None = ...,
+        absences: Global___Absences | None = ...,
+        replicas: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["absences", b"absences", "facts", b"facts"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["absences", b"absences", "closed", b"closed", "directory", b"directory", "facts", b"facts", "format", b"format", "last_lock_token", b"last_lock_token", "next_model", b"next_model", "next_move", b"next_move", "next_session", b"next_session", "replicas", b"replicas"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["absences", b"absences", "facts", b"facts"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absences", b"absences", "closed", b"closed", "directory", b"directory", "facts", b"facts", "format", b"format", "last_lock_token", b"last_lock_token", "next_model", b"next_model", "next_move", b"next_move", "next_session", b"next_session", "replicas", b"replicas"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CatalogueHeader = CatalogueHeader
+Global___CatalogueHeader: _TypeAlias = CatalogueHeader  # noqa: Y015
 
-@typing.final
-class MoveRecord(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class MoveRecord(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MOVE_FIELD_NUMBER: builtins.int
-    GROUP_FIELD_NUMBER: builtins.int
-    REPLICA_FIELD_NUMBER: builtins.int
-    TO_NODE_FIELD_NUMBER: builtins.int
-    TO_UUID_FIELD_NUMBER: builtins.int
-    TO_ADDRESS_FIELD_NUMBER: builtins.int
-    OLD_REPLICA_FIELD_NUMBER: builtins.int
-    FROM_NODE_FIELD_NUMBER: builtins.int
-    FROM_UUID_FIELD_NUMBER: builtins.int
-    STAGE_FIELD_NUMBER: builtins.int
-    CANCELLED_FIELD_NUMBER: builtins.int
-    WHY_FIELD_NUMBER: builtins.int
-    move: builtins.int
-    group: builtins.int
-    replica: builtins.int
-    to_node: builtins.int
-    to_uuid: builtins.bytes
-    to_address: builtins.str
-    old_replica: builtins.int
-    from_node: builtins.int
-    from_uuid: builtins.bytes
-    stage: builtins.int
-    cancelled: builtins.bool
-    why: builtins.str
+    MOVE_FIELD_NUMBER: _builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    REPLICA_FIELD_NUMBER: _builtins.int
+    TO_NODE_FIELD_NUMBER: _builtins.int
+    TO_UUID_FIELD_NUMBER: _builtins.int
+    TO_ADDRESS_FIELD_NUMBER: _builtins.int
+    OLD_REPLICA_FIELD_NUMBER: _builtins.int
+    FROM_NODE_FIELD_NUMBER: _builtins.int
+    FROM_UUID_FIELD_NUMBER: _builtins.int
+    STAGE_FIELD_NUMBER: _builtins.int
+    CANCELLED_FIELD_NUMBER: _builtins.int
+    WHY_FIELD_NUMBER: _builtins.int
+    move: _builtins.int
+    group: _builtins.int
+    replica: _builtins.int
+    to_node: _builtins.int
+    to_uuid: _builtins.bytes
+    to_address: _builtins.str
+    old_replica: _builtins.int
+    from_node: _builtins.int
+    from_uuid: _builtins.bytes
+    stage: _builtins.int
+    cancelled: _builtins.bool
+    why: _builtins.str
     def __init__(
         self,
         *,
-        move: builtins.int = ...,
-        group: builtins.int = ...,
-        replica: builtins.int = ...,
-        to_node: builtins.int = ...,
-        to_uuid: builtins.bytes = ...,
-        to_address: builtins.str = ...,
-        old_replica: builtins.int = ...,
-        from_node: builtins.int = ...,
-        from_uuid: builtins.bytes = ...,
-        stage: builtins.int = ...,
-        cancelled: builtins.bool = ...,
-        why: builtins.str = ...,
+        move: _builtins.int = ...,
+        group: _builtins.int = ...,
+        replica: _builtins.int = ...,
+        to_node: _builtins.int = ...,
+        to_uuid: _builtins.bytes = ...,
+        to_address: _builtins.str = ...,
+        old_replica: _builtins.int = ...,
+        from_node: _builtins.int = ...,
+        from_uuid: _builtins.bytes = ...,
+        stage: _builtins.int = ...,
+        cancelled: _builtins.bool = ...,
+        why: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cancelled", b"cancelled", "from_node", b"from_node", "from_uuid", b"from_uuid", "group", b"group", "move", b"move", "old_replica", b"old_replica", "replica", b"replica", "stage", b"stage", "to_address", b"to_address", "to_node", b"to_node", "to_uuid", b"to_uuid", "why", b"why"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "from_node", b"from_node", "from_uuid", b"from_uuid", "group", b"group", "move", b"move", "old_replica", b"old_replica", "replica", b"replica", "stage", b"stage", "to_address", b"to_address", "to_node", b"to_node", "to_uuid", b"to_uuid", "why", b"why"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MoveRecord = MoveRecord
+Global___MoveRecord: _TypeAlias = MoveRecord  # noqa: Y015
 
-@typing.final
-class LeftoverRecord(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LeftoverRecord(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    REPLICA_FIELD_NUMBER: builtins.int
-    NODE_FIELD_NUMBER: builtins.int
-    NODE_UUID_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    replica: builtins.int
-    node: builtins.int
-    node_uuid: builtins.bytes
+    GROUP_FIELD_NUMBER: _builtins.int
+    REPLICA_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    NODE_UUID_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    replica: _builtins.int
+    node: _builtins.int
+    node_uuid: _builtins.bytes
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        replica: builtins.int = ...,
-        node: builtins.int = ...,
-        node_uuid: builtins.bytes = ...,
+        group: _builtins.int = ...,
+        replica: _builtins.int = ...,
+        node: _builtins.int = ...,
+        node_uuid: _builtins.bytes = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["group", b"group", "node", b"node", "node_uuid", b"node_uuid", "replica", b"replica"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "node", b"node", "node_uuid", b"node_uuid", "replica", b"replica"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LeftoverRecord = LeftoverRecord
+Global___LeftoverRecord: _TypeAlias = LeftoverRecord  # noqa: Y015
 
-@typing.final
-class NextReplica(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class NextReplica(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    GROUP_FIELD_NUMBER: builtins.int
-    REPLICA_FIELD_NUMBER: builtins.int
-    group: builtins.int
-    replica: builtins.int
+    GROUP_FIELD_NUMBER: _builtins.int
+    REPLICA_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    replica: _builtins.int
     def __init__(
         self,
         *,
-        group: builtins.int = ...,
-        replica: builtins.int = ...,
+        group: _builtins.int = ...,
+        replica: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["group", b"group", "replica", b"replica"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["group", b"group", "replica", b"replica"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___NextReplica = NextReplica
+Global___NextReplica: _TypeAlias = NextReplica  # noqa: Y015
 
-@typing.final
-class SessionAnswer(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SessionAnswer(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    RESULT_FIELD_NUMBER: builtins.int
-    sequence: builtins.int
-    @property
-    def result(self) -> global___CatalogueResult: ...
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    RESULT_FIELD_NUMBER: _builtins.int
+    sequence: _builtins.int
+    @_builtins.property
+    def result(self) -> Global___CatalogueResult: ...
     def __init__(
         self,
         *,
-        sequence: builtins.int = ...,
-        result: global___CatalogueResult | None = ...,
+        sequence: _builtins.int = ...,
+        result: Global___CatalogueResult | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["result", b"result"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["result", b"result", "sequence", b"sequence"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["result", b"result", "sequence", b"sequence"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SessionAnswer = SessionAnswer
+Global___SessionAnswer: _TypeAlias = SessionAnswer  # noqa: Y015
 
-@typing.final
-class SessionRecord(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class SessionRecord(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    CLIENT_FIELD_NUMBER: builtins.int
-    SECRET_DIGEST_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    FORGOTTEN_FIELD_NUMBER: builtins.int
-    ANSWERS_FIELD_NUMBER: builtins.int
-    session: builtins.int
-    client: builtins.bytes
-    secret_digest: builtins.bytes
-    name: builtins.str
-    forgotten: builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    CLIENT_FIELD_NUMBER: _builtins.int
+    SECRET_DIGEST_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    FORGOTTEN_FIELD_NUMBER: _builtins.int
+    ANSWERS_FIELD_NUMBER: _builtins.int
+    session: _builtins.int
+    client: _builtins.bytes
+    secret_digest: _builtins.bytes
+    name: _builtins.str
+    forgotten: _builtins.int
     """The results of commands up to this sequence number are no longer kept."""
-    @property
-    def answers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SessionAnswer]: ...
+    @_builtins.property
+    def answers(self) -> _containers.RepeatedCompositeFieldContainer[Global___SessionAnswer]: ...
     def __init__(
         self,
         *,
-        session: builtins.int = ...,
-        client: builtins.bytes = ...,
-        secret_digest: builtins.bytes = ...,
-        name: builtins.str = ...,
-        forgotten: builtins.int = ...,
-        answers: collections.abc.Iterable[global___SessionAnswer] | None = ...,
+        session: _builtins.int = ...,
+        client: _builtins.bytes = ...,
+        secret_digest: _builtins.bytes = ...,
+        name: _builtins.str = ...,
+        forgotten: _builtins.int = ...,
+        answers: _abc.Iterable[Global___SessionAnswer] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["answers", b"answers", "client", b"client", "forgotten", b"forgotten", "name", b"name", "secret_digest", b"secret_digest", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "client", b"client", "forgotten", b"forgotten", "name", b"name", "secret_digest", b"secret_digest", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SessionRecord = SessionRecord
+Global___SessionRecord: _TypeAlias = SessionRecord  # noqa: Y015
 
-@typing.final
-class RateRecord(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class RateRecord(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NUMBER_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    LEARNING_RATE_FIELD_NUMBER: builtins.int
-    STAGE_FIELD_NUMBER: builtins.int
-    number: builtins.int
-    step: builtins.int
-    learning_rate: builtins.float
-    stage: builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    LEARNING_RATE_FIELD_NUMBER: _builtins.int
+    STAGE_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    step: _builtins.int
+    learning_rate: _builtins.float
+    stage: _builtins.int
     def __init__(
         self,
         *,
-        number: builtins.int = ...,
-        step: builtins.int = ...,
-        learning_rate: builtins.float = ...,
-        stage: builtins.int = ...,
+        number: _builtins.int = ...,
+        step: _builtins.int = ...,
+        learning_rate: _builtins.float = ...,
+        stage: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["learning_rate", b"learning_rate", "number", b"number", "stage", b"stage", "step", b"step"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["learning_rate", b"learning_rate", "number", b"number", "stage", b"stage", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___RateRecord = RateRecord
+Global___RateRecord: _TypeAlias = RateRecord  # noqa: Y015
 
-@typing.final
-class PinRecord(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class PinRecord(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NUMBER_FIELD_NUMBER: builtins.int
-    STEP_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    STAGE_FIELD_NUMBER: builtins.int
-    number: builtins.int
-    step: builtins.int
-    session: builtins.int
-    stage: builtins.int
+    NUMBER_FIELD_NUMBER: _builtins.int
+    STEP_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    STAGE_FIELD_NUMBER: _builtins.int
+    number: _builtins.int
+    step: _builtins.int
+    session: _builtins.int
+    stage: _builtins.int
     def __init__(
         self,
         *,
-        number: builtins.int = ...,
-        step: builtins.int = ...,
-        session: builtins.int = ...,
-        stage: builtins.int = ...,
+        number: _builtins.int = ...,
+        step: _builtins.int = ...,
+        session: _builtins.int = ...,
+        stage: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["number", b"number", "session", b"session", "stage", b"stage", "step", b"step"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["number", b"number", "session", b"session", "stage", b"stage", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PinRecord = PinRecord
+Global___PinRecord: _TypeAlias = PinRecord  # noqa: Y015
 
-@typing.final
-class ModelRecord(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ModelRecord(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DESCRIPTION_FIELD_NUMBER: builtins.int
-    CREATED_FIELD_NUMBER: builtins.int
-    INITIALIZATION_SESSION_FIELD_NUMBER: builtins.int
-    PIN_FIELD_NUMBER: builtins.int
-    LOADED_FIELD_NUMBER: builtins.int
-    ROUNDS_FIELD_NUMBER: builtins.int
-    initialization_session: builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    CREATED_FIELD_NUMBER: _builtins.int
+    INITIALIZATION_SESSION_FIELD_NUMBER: _builtins.int
+    PIN_FIELD_NUMBER: _builtins.int
+    LOADED_FIELD_NUMBER: _builtins.int
+    ROUNDS_FIELD_NUMBER: _builtins.int
+    initialization_session: _builtins.int
     """0 if no session holds the initialization lease."""
-    @property
-    def description(self) -> global___ModelDescription: ...
-    @property
-    def created(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def description(self) -> Global___ModelDescription: ...
+    @_builtins.property
+    def created(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The groups that have created their shard."""
 
-    @property
-    def pin(self) -> global___PinRecord:
+    @_builtins.property
+    def pin(self) -> Global___PinRecord:
         """The most recent pin."""
 
-    @property
-    def loaded(self) -> global___LoadedRecord:
+    @_builtins.property
+    def loaded(self) -> Global___LoadedRecord:
         """Unset unless the model was loaded from a checkpoint."""
 
-    @property
-    def rounds(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RoundRecord]:
+    @_builtins.property
+    def rounds(self) -> _containers.RepeatedCompositeFieldContainer[Global___RoundRecord]:
         """The most recent rounds."""
 
     def __init__(
         self,
         *,
-        description: global___ModelDescription | None = ...,
-        created: collections.abc.Iterable[builtins.int] | None = ...,
-        initialization_session: builtins.int = ...,
-        pin: global___PinRecord | None = ...,
-        loaded: global___LoadedRecord | None = ...,
-        rounds: collections.abc.Iterable[global___RoundRecord] | None = ...,
+        description: Global___ModelDescription | None = ...,
+        created: _abc.Iterable[_builtins.int] | None = ...,
+        initialization_session: _builtins.int = ...,
+        pin: Global___PinRecord | None = ...,
+        loaded: Global___LoadedRecord | None = ...,
+        rounds: _abc.Iterable[Global___RoundRecord] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["description", b"description", "loaded", b"loaded", "pin", b"pin"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["created", b"created", "description", b"description", "initialization_session", b"initialization_session", "loaded", b"loaded", "pin", b"pin", "rounds", b"rounds"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["description", b"description", "loaded", b"loaded", "pin", b"pin"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["created", b"created", "description", b"description", "initialization_session", b"initialization_session", "loaded", b"loaded", "pin", b"pin", "rounds", b"rounds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ModelRecord = ModelRecord
+Global___ModelRecord: _TypeAlias = ModelRecord  # noqa: Y015
 
-@typing.final
-class LoadedRecord(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class LoadedRecord(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STEP_FIELD_NUMBER: builtins.int
-    RATES_FIELD_NUMBER: builtins.int
-    step: builtins.int
-    @property
-    def rates(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___RateFrom]: ...
+    STEP_FIELD_NUMBER: _builtins.int
+    RATES_FIELD_NUMBER: _builtins.int
+    step: _builtins.int
+    @_builtins.property
+    def rates(self) -> _containers.RepeatedCompositeFieldContainer[Global___RateFrom]: ...
     def __init__(
         self,
         *,
-        step: builtins.int = ...,
-        rates: collections.abc.Iterable[global___RateFrom] | None = ...,
+        step: _builtins.int = ...,
+        rates: _abc.Iterable[Global___RateFrom] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["rates", b"rates", "step", b"step"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["rates", b"rates", "step", b"step"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LoadedRecord = LoadedRecord
+Global___LoadedRecord: _TypeAlias = LoadedRecord  # noqa: Y015
 
-@typing.final
-class LeavingRecord(google.protobuf.message.Message):
+@_typing.final
+class LeavingRecord(_message.Message):
     """A deleted model, and the groups that still hold it."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    GROUPS_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    model: builtins.int
-    generation: builtins.int
-    name: builtins.str
-    @property
-    def groups(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    MODEL_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    model: _builtins.int
+    generation: _builtins.int
+    name: _builtins.str
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
-        model: builtins.int = ...,
-        generation: builtins.int = ...,
-        groups: collections.abc.Iterable[builtins.int] | None = ...,
-        name: builtins.str = ...,
+        model: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        groups: _abc.Iterable[_builtins.int] | None = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "groups", b"groups", "model", b"model", "name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "groups", b"groups", "model", b"model", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LeavingRecord = LeavingRecord
+Global___LeavingRecord: _TypeAlias = LeavingRecord  # noqa: Y015
 
-@typing.final
-class CatalogueRecord(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class CatalogueRecord(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HEADER_FIELD_NUMBER: builtins.int
-    NODE_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    MODEL_FIELD_NUMBER: builtins.int
-    MOVE_FIELD_NUMBER: builtins.int
-    LEFTOVER_FIELD_NUMBER: builtins.int
-    NEXT_REPLICA_FIELD_NUMBER: builtins.int
-    MEMBERS_FIELD_NUMBER: builtins.int
-    LEAVING_FIELD_NUMBER: builtins.int
-    TOKEN_FIELD_NUMBER: builtins.int
-    CLAIM_FIELD_NUMBER: builtins.int
-    BARRIER_FIELD_NUMBER: builtins.int
-    SCALARS_FIELD_NUMBER: builtins.int
-    @property
-    def header(self) -> global___CatalogueHeader: ...
-    @property
-    def node(self) -> global___NodeDescription: ...
-    @property
-    def session(self) -> global___SessionRecord:
+    HEADER_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    MOVE_FIELD_NUMBER: _builtins.int
+    LEFTOVER_FIELD_NUMBER: _builtins.int
+    NEXT_REPLICA_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    LEAVING_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    CLAIM_FIELD_NUMBER: _builtins.int
+    BARRIER_FIELD_NUMBER: _builtins.int
+    SCALARS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def header(self) -> Global___CatalogueHeader: ...
+    @_builtins.property
+    def node(self) -> Global___NodeDescription: ...
+    @_builtins.property
+    def session(self) -> Global___SessionRecord:
         """Sessions are stored least recently used first."""
 
-    @property
-    def model(self) -> global___ModelRecord: ...
-    @property
-    def move(self) -> global___MoveRecord: ...
-    @property
-    def leftover(self) -> global___LeftoverRecord: ...
-    @property
-    def next_replica(self) -> global___NextReplica: ...
-    @property
-    def members(self) -> global___GroupMembers: ...
-    @property
-    def leaving(self) -> global___LeavingRecord: ...
-    @property
-    def token(self) -> global___AccessToken: ...
-    @property
-    def claim(self) -> global___ClaimRecord:
+    @_builtins.property
+    def model(self) -> Global___ModelRecord: ...
+    @_builtins.property
+    def move(self) -> Global___MoveRecord: ...
+    @_builtins.property
+    def leftover(self) -> Global___LeftoverRecord: ...
+    @_builtins.property
+    def next_replica(self) -> Global___NextReplica: ...
+    @_builtins.property
+    def members(self) -> Global___GroupMembers: ...
+    @_builtins.property
+    def leaving(self) -> Global___LeavingRecord: ...
+    @_builtins.property
+    def token(self) -> Global___AccessToken: ...
+    @_builtins.property
+    def claim(self) -> Global___ClaimRecord:
         """The claims of each lock are stored in queue order."""
 
-    @property
-    def barrier(self) -> global___PassBarrier:
+    @_builtins.property
+    def barrier(self) -> Global___PassBarrier:
         """Barriers are stored least recently passed first."""
 
-    @property
-    def scalars(self) -> global___AddScalars:
+    @_builtins.property
+    def scalars(self) -> Global___AddScalars:
         """Runs are stored least recently changed first."""
 
     def __init__(
         self,
         *,
-        header: global___CatalogueHeader | None = ...,
-        node: global___NodeDescription | None = ...,
-        session: global___SessionRecord | None = ...,
-        model: global___ModelRecord | None = ...,
-        move: global___MoveRecord | None = ...,
-        leftover: global___LeftoverRecord | None = ...,
-        next_replica: global___NextReplica | None = ...,
-        members: global___GroupMembers | None = ...,
-        leaving: global___LeavingRecord | None = ...,
-        token: global___AccessToken | None = ...,
-        claim: global___ClaimRecord | None = ...,
-        barrier: global___PassBarrier | None = ...,
-        scalars: global___AddScalars | None = ...,
+        header: Global___CatalogueHeader | None = ...,
+        node: Global___NodeDescription | None = ...,
+        session: Global___SessionRecord | None = ...,
+        model: Global___ModelRecord | None = ...,
+        move: Global___MoveRecord | None = ...,
+        leftover: Global___LeftoverRecord | None = ...,
+        next_replica: Global___NextReplica | None = ...,
+        members: Global___GroupMembers | None = ...,
+        leaving: Global___LeavingRecord | None = ...,
+        token: Global___AccessToken | None = ...,
+        claim: Global___ClaimRecord | None = ...,
+        barrier: Global___PassBarrier | None = ...,
+        scalars: Global___AddScalars | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["barrier", b"barrier", "claim", b"claim", "header", b"header", "kind", b"kind", "leaving", b"leaving", "leftover", b"leftover", "members", b"members", "model", b"model", "move", b"move", "next_replica", b"next_replica", "node", b"node", "scalars", b"scalars", "session", b"session", "token", b"token"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["barrier", b"barrier", "claim", b"claim", "header", b"header", "kind", b"kind", "leaving", b"leaving", "leftover", b"leftover", "members", b"members", "model", b"model", "move", b"move", "next_replica", b"next_replica", "node", b"node", "scalars", b"scalars", "session", b"session", "token", b"token"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["header", "node", "session", "model", "move", "leftover", "next_replica", "members", "leaving", "token", "claim", "barrier", "scalars"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["barrier", b"barrier", "claim", b"claim", "header", b"header", "kind", b"kind", "leaving", b"leaving", "leftover", b"leftover", "members", b"members", "model", b"model", "move", b"move", "next_replica", b"next_replica", "node", b"node", "scalars", b"scalars", "session", b"session", "token", b"token"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["barrier", b"barrier", "claim", b"claim", "header", b"header", "kind", b"kind", "leaving", b"leaving", "leftover", b"leftover", "members", b"members", "model", b"model", "move", b"move", "next_replica", b"next_replica", "node", b"node", "scalars", b"scalars", "session", b"session", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["header", "node", "session", "model", "move", "leftover", "next_replica", "members", "leaving", "token", "claim", "barrier", "scalars"]  # noqa: Y015
+    _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
-global___CatalogueRecord = CatalogueRecord
+Global___CatalogueRecord: _TypeAlias = CatalogueRecord  # noqa: Y015

@@ -6,1012 +6,679 @@ The wire format between servers, workers and administrative clients, version 1. 
 generated parser accepts any other valid encoding of the same message. docs/protocol.md explains how to write a client.
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import paramserver.v1.paramserver_pb2
-import typing
+from collections import abc as _abc
+from grpc import aio as _aio
+from paramserver.v1 import paramserver_pb2 as _paramserver_pb2
+import abc as _abc_1
+import grpc as _grpc
+import sys
+import typing as _typing
 
-_T = typing.TypeVar("_T")
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
+else:
+    from typing_extensions import Self as _Self
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+_T = _typing.TypeVar("_T")
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
+
+GRPC_GENERATED_VERSION: str
+GRPC_VERSION: str
 
 class CatalogueStub:
     """The cluster's metadata, which the metadata group (group 0) stores. Its leader serves these calls, and other nodes
     respond with NOT_LEADER and a hint.
     """
 
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    DescribeCluster: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.DescribeClusterRequest,
-        paramserver.v1.paramserver_pb2.ClusterDescription,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> CatalogueAsyncStub: ...
+    DescribeCluster: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.DescribeClusterRequest, _paramserver_pb2.ClusterDescription]
     """Served by any node."""
-
-    OpenSession: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.OpenSessionRequest,
-        paramserver.v1.paramserver_pb2.OpenSessionResponse,
-    ]
-
-    CreateModel: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.CreateModelRequest,
-        paramserver.v1.paramserver_pb2.ModelDescription,
-    ]
+    OpenSession: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.OpenSessionRequest, _paramserver_pb2.OpenSessionResponse]
+    CreateModel: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.CreateModelRequest, _paramserver_pb2.ModelDescription]
     """Idempotent. Returns when all groups have the model."""
-
-    DescribeModel: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.DescribeModelRequest,
-        paramserver.v1.paramserver_pb2.ModelDescription,
-    ]
-
-    ClaimInitialization: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ClaimInitializationRequest,
-        paramserver.v1.paramserver_pb2.ClaimInitializationResponse,
-    ]
-
-    OpenModel: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.OpenModelRequest,
-        paramserver.v1.paramserver_pb2.ModelDescription,
-    ]
-
-    ClaimRank: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ClaimRankRequest,
-        paramserver.v1.paramserver_pb2.ClaimRankResponse,
-    ]
-
-    RenewLease: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.RenewLeaseRequest,
-        paramserver.v1.paramserver_pb2.RenewLeaseResponse,
-    ]
-
-    ReleaseRank: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ReleaseRankRequest,
-        paramserver.v1.paramserver_pb2.ReleaseRankResponse,
-    ]
-
-    PinModel: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.PinModelRequest,
-        paramserver.v1.paramserver_pb2.PinModelResponse,
-    ]
+    DescribeModel: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.DescribeModelRequest, _paramserver_pb2.ModelDescription]
+    ClaimInitialization: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.ClaimInitializationRequest, _paramserver_pb2.ClaimInitializationResponse]
+    OpenModel: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.OpenModelRequest, _paramserver_pb2.ModelDescription]
+    ClaimRank: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.ClaimRankRequest, _paramserver_pb2.ClaimRankResponse]
+    RenewLease: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.RenewLeaseRequest, _paramserver_pb2.RenewLeaseResponse]
+    ReleaseRank: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.ReleaseRankRequest, _paramserver_pb2.ReleaseRankResponse]
+    PinModel: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.PinModelRequest, _paramserver_pb2.PinModelResponse]
     """Returns when every data group retains the requested version."""
-
-    ReleasePin: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ReleasePinRequest,
-        paramserver.v1.paramserver_pb2.ReleasePinResponse,
-    ]
-
-    DeleteModel: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.DeleteModelRequest,
-        paramserver.v1.paramserver_pb2.DeleteModelResponse,
-    ]
+    ReleasePin: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.ReleasePinRequest, _paramserver_pb2.ReleasePinResponse]
+    DeleteModel: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.DeleteModelRequest, _paramserver_pb2.DeleteModelResponse]
     """Returns when every data group has deleted the model."""
-
-    LoadModel: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.LoadModelRequest,
-        paramserver.v1.paramserver_pb2.LoadModelResponse,
-    ]
+    LoadModel: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.LoadModelRequest, _paramserver_pb2.LoadModelResponse]
     """Creates an unnamed model in all groups to receive a checkpoint. OpenModel gives it its name."""
-
-    Publish: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.PublishRequest,
-        paramserver.v1.paramserver_pb2.ModelDescription,
-    ]
+    Publish: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.PublishRequest, _paramserver_pb2.ModelDescription]
     """Makes a version visible to readers atomically before it returns."""
-
-    RollBack: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.RollBackRequest,
-        paramserver.v1.paramserver_pb2.ModelDescription,
-    ]
-
-    ListModels: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ListModelsRequest,
-        paramserver.v1.paramserver_pb2.ListModelsResponse,
-    ]
-
-    Ready: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ReadyRequest,
-        paramserver.v1.paramserver_pb2.ReadyResponse,
-    ]
+    RollBack: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.RollBackRequest, _paramserver_pb2.ModelDescription]
+    ListModels: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.ListModelsRequest, _paramserver_pb2.ListModelsResponse]
+    Ready: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.ReadyRequest, _paramserver_pb2.ReadyResponse]
     """Waits up to `wait_ms` for the round's roster (its list of workers). The caller repeats the call until the roster
     arrives.
     """
-
-    ListRounds: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ListRoundsRequest,
-        paramserver.v1.paramserver_pb2.ListRoundsResponse,
-    ]
-
-    SetLearningRate: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.SetLearningRateRequest,
-        paramserver.v1.paramserver_pb2.SetLearningRateResponse,
-    ]
+    ListRounds: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.ListRoundsRequest, _paramserver_pb2.ListRoundsResponse]
+    SetLearningRate: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.SetLearningRateRequest, _paramserver_pb2.SetLearningRateResponse]
     """Returns when the change is in effect in every data group."""
 
-class CatalogueAsyncStub:
+@_typing.type_check_only
+class CatalogueAsyncStub(CatalogueStub):
     """The cluster's metadata, which the metadata group (group 0) stores. Its leader serves these calls, and other nodes
     respond with NOT_LEADER and a hint.
     """
 
-    DescribeCluster: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.DescribeClusterRequest,
-        paramserver.v1.paramserver_pb2.ClusterDescription,
-    ]
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    DescribeCluster: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.DescribeClusterRequest, _paramserver_pb2.ClusterDescription]  # type: ignore[assignment]
     """Served by any node."""
-
-    OpenSession: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.OpenSessionRequest,
-        paramserver.v1.paramserver_pb2.OpenSessionResponse,
-    ]
-
-    CreateModel: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.CreateModelRequest,
-        paramserver.v1.paramserver_pb2.ModelDescription,
-    ]
+    OpenSession: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.OpenSessionRequest, _paramserver_pb2.OpenSessionResponse]  # type: ignore[assignment]
+    CreateModel: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.CreateModelRequest, _paramserver_pb2.ModelDescription]  # type: ignore[assignment]
     """Idempotent. Returns when all groups have the model."""
-
-    DescribeModel: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.DescribeModelRequest,
-        paramserver.v1.paramserver_pb2.ModelDescription,
-    ]
-
-    ClaimInitialization: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ClaimInitializationRequest,
-        paramserver.v1.paramserver_pb2.ClaimInitializationResponse,
-    ]
-
-    OpenModel: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.OpenModelRequest,
-        paramserver.v1.paramserver_pb2.ModelDescription,
-    ]
-
-    ClaimRank: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ClaimRankRequest,
-        paramserver.v1.paramserver_pb2.ClaimRankResponse,
-    ]
-
-    RenewLease: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.RenewLeaseRequest,
-        paramserver.v1.paramserver_pb2.RenewLeaseResponse,
-    ]
-
-    ReleaseRank: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ReleaseRankRequest,
-        paramserver.v1.paramserver_pb2.ReleaseRankResponse,
-    ]
-
-    PinModel: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.PinModelRequest,
-        paramserver.v1.paramserver_pb2.PinModelResponse,
-    ]
+    DescribeModel: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.DescribeModelRequest, _paramserver_pb2.ModelDescription]  # type: ignore[assignment]
+    ClaimInitialization: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.ClaimInitializationRequest, _paramserver_pb2.ClaimInitializationResponse]  # type: ignore[assignment]
+    OpenModel: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.OpenModelRequest, _paramserver_pb2.ModelDescription]  # type: ignore[assignment]
+    ClaimRank: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.ClaimRankRequest, _paramserver_pb2.ClaimRankResponse]  # type: ignore[assignment]
+    RenewLease: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.RenewLeaseRequest, _paramserver_pb2.RenewLeaseResponse]  # type: ignore[assignment]
+    ReleaseRank: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.ReleaseRankRequest, _paramserver_pb2.ReleaseRankResponse]  # type: ignore[assignment]
+    PinModel: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.PinModelRequest, _paramserver_pb2.PinModelResponse]  # type: ignore[assignment]
     """Returns when every data group retains the requested version."""
-
-    ReleasePin: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ReleasePinRequest,
-        paramserver.v1.paramserver_pb2.ReleasePinResponse,
-    ]
-
-    DeleteModel: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.DeleteModelRequest,
-        paramserver.v1.paramserver_pb2.DeleteModelResponse,
-    ]
+    ReleasePin: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.ReleasePinRequest, _paramserver_pb2.ReleasePinResponse]  # type: ignore[assignment]
+    DeleteModel: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.DeleteModelRequest, _paramserver_pb2.DeleteModelResponse]  # type: ignore[assignment]
     """Returns when every data group has deleted the model."""
-
-    LoadModel: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.LoadModelRequest,
-        paramserver.v1.paramserver_pb2.LoadModelResponse,
-    ]
+    LoadModel: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.LoadModelRequest, _paramserver_pb2.LoadModelResponse]  # type: ignore[assignment]
     """Creates an unnamed model in all groups to receive a checkpoint. OpenModel gives it its name."""
-
-    Publish: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.PublishRequest,
-        paramserver.v1.paramserver_pb2.ModelDescription,
-    ]
+    Publish: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.PublishRequest, _paramserver_pb2.ModelDescription]  # type: ignore[assignment]
     """Makes a version visible to readers atomically before it returns."""
-
-    RollBack: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.RollBackRequest,
-        paramserver.v1.paramserver_pb2.ModelDescription,
-    ]
-
-    ListModels: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ListModelsRequest,
-        paramserver.v1.paramserver_pb2.ListModelsResponse,
-    ]
-
-    Ready: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ReadyRequest,
-        paramserver.v1.paramserver_pb2.ReadyResponse,
-    ]
+    RollBack: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.RollBackRequest, _paramserver_pb2.ModelDescription]  # type: ignore[assignment]
+    ListModels: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.ListModelsRequest, _paramserver_pb2.ListModelsResponse]  # type: ignore[assignment]
+    Ready: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.ReadyRequest, _paramserver_pb2.ReadyResponse]  # type: ignore[assignment]
     """Waits up to `wait_ms` for the round's roster (its list of workers). The caller repeats the call until the roster
     arrives.
     """
-
-    ListRounds: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ListRoundsRequest,
-        paramserver.v1.paramserver_pb2.ListRoundsResponse,
-    ]
-
-    SetLearningRate: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.SetLearningRateRequest,
-        paramserver.v1.paramserver_pb2.SetLearningRateResponse,
-    ]
+    ListRounds: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.ListRoundsRequest, _paramserver_pb2.ListRoundsResponse]  # type: ignore[assignment]
+    SetLearningRate: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.SetLearningRateRequest, _paramserver_pb2.SetLearningRateResponse]  # type: ignore[assignment]
     """Returns when the change is in effect in every data group."""
 
-class CatalogueServicer(metaclass=abc.ABCMeta):
+class CatalogueServicer(metaclass=_abc_1.ABCMeta):
     """The cluster's metadata, which the metadata group (group 0) stores. Its leader serves these calls, and other nodes
     respond with NOT_LEADER and a hint.
     """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def DescribeCluster(
         self,
-        request: paramserver.v1.paramserver_pb2.DescribeClusterRequest,
+        request: _paramserver_pb2.DescribeClusterRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.ClusterDescription, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ClusterDescription]]:
+    ) -> _typing.Union[_paramserver_pb2.ClusterDescription, _abc.Awaitable[_paramserver_pb2.ClusterDescription]]:
         """Served by any node."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def OpenSession(
         self,
-        request: paramserver.v1.paramserver_pb2.OpenSessionRequest,
+        request: _paramserver_pb2.OpenSessionRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.OpenSessionResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.OpenSessionResponse]]: ...
+    ) -> _typing.Union[_paramserver_pb2.OpenSessionResponse, _abc.Awaitable[_paramserver_pb2.OpenSessionResponse]]: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def CreateModel(
         self,
-        request: paramserver.v1.paramserver_pb2.CreateModelRequest,
+        request: _paramserver_pb2.CreateModelRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.ModelDescription, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ModelDescription]]:
+    ) -> _typing.Union[_paramserver_pb2.ModelDescription, _abc.Awaitable[_paramserver_pb2.ModelDescription]]:
         """Idempotent. Returns when all groups have the model."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def DescribeModel(
         self,
-        request: paramserver.v1.paramserver_pb2.DescribeModelRequest,
+        request: _paramserver_pb2.DescribeModelRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.ModelDescription, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ModelDescription]]: ...
+    ) -> _typing.Union[_paramserver_pb2.ModelDescription, _abc.Awaitable[_paramserver_pb2.ModelDescription]]: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ClaimInitialization(
         self,
-        request: paramserver.v1.paramserver_pb2.ClaimInitializationRequest,
+        request: _paramserver_pb2.ClaimInitializationRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.ClaimInitializationResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ClaimInitializationResponse]]: ...
+    ) -> _typing.Union[_paramserver_pb2.ClaimInitializationResponse, _abc.Awaitable[_paramserver_pb2.ClaimInitializationResponse]]: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def OpenModel(
         self,
-        request: paramserver.v1.paramserver_pb2.OpenModelRequest,
+        request: _paramserver_pb2.OpenModelRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.ModelDescription, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ModelDescription]]: ...
+    ) -> _typing.Union[_paramserver_pb2.ModelDescription, _abc.Awaitable[_paramserver_pb2.ModelDescription]]: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ClaimRank(
         self,
-        request: paramserver.v1.paramserver_pb2.ClaimRankRequest,
+        request: _paramserver_pb2.ClaimRankRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.ClaimRankResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ClaimRankResponse]]: ...
+    ) -> _typing.Union[_paramserver_pb2.ClaimRankResponse, _abc.Awaitable[_paramserver_pb2.ClaimRankResponse]]: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RenewLease(
         self,
-        request: paramserver.v1.paramserver_pb2.RenewLeaseRequest,
+        request: _paramserver_pb2.RenewLeaseRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.RenewLeaseResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.RenewLeaseResponse]]: ...
+    ) -> _typing.Union[_paramserver_pb2.RenewLeaseResponse, _abc.Awaitable[_paramserver_pb2.RenewLeaseResponse]]: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ReleaseRank(
         self,
-        request: paramserver.v1.paramserver_pb2.ReleaseRankRequest,
+        request: _paramserver_pb2.ReleaseRankRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.ReleaseRankResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ReleaseRankResponse]]: ...
+    ) -> _typing.Union[_paramserver_pb2.ReleaseRankResponse, _abc.Awaitable[_paramserver_pb2.ReleaseRankResponse]]: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def PinModel(
         self,
-        request: paramserver.v1.paramserver_pb2.PinModelRequest,
+        request: _paramserver_pb2.PinModelRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.PinModelResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.PinModelResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.PinModelResponse, _abc.Awaitable[_paramserver_pb2.PinModelResponse]]:
         """Returns when every data group retains the requested version."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ReleasePin(
         self,
-        request: paramserver.v1.paramserver_pb2.ReleasePinRequest,
+        request: _paramserver_pb2.ReleasePinRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.ReleasePinResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ReleasePinResponse]]: ...
+    ) -> _typing.Union[_paramserver_pb2.ReleasePinResponse, _abc.Awaitable[_paramserver_pb2.ReleasePinResponse]]: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def DeleteModel(
         self,
-        request: paramserver.v1.paramserver_pb2.DeleteModelRequest,
+        request: _paramserver_pb2.DeleteModelRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.DeleteModelResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.DeleteModelResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.DeleteModelResponse, _abc.Awaitable[_paramserver_pb2.DeleteModelResponse]]:
         """Returns when every data group has deleted the model."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def LoadModel(
         self,
-        request: paramserver.v1.paramserver_pb2.LoadModelRequest,
+        request: _paramserver_pb2.LoadModelRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.LoadModelResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.LoadModelResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.LoadModelResponse, _abc.Awaitable[_paramserver_pb2.LoadModelResponse]]:
         """Creates an unnamed model in all groups to receive a checkpoint. OpenModel gives it its name."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Publish(
         self,
-        request: paramserver.v1.paramserver_pb2.PublishRequest,
+        request: _paramserver_pb2.PublishRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.ModelDescription, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ModelDescription]]:
+    ) -> _typing.Union[_paramserver_pb2.ModelDescription, _abc.Awaitable[_paramserver_pb2.ModelDescription]]:
         """Makes a version visible to readers atomically before it returns."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def RollBack(
         self,
-        request: paramserver.v1.paramserver_pb2.RollBackRequest,
+        request: _paramserver_pb2.RollBackRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.ModelDescription, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ModelDescription]]: ...
+    ) -> _typing.Union[_paramserver_pb2.ModelDescription, _abc.Awaitable[_paramserver_pb2.ModelDescription]]: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListModels(
         self,
-        request: paramserver.v1.paramserver_pb2.ListModelsRequest,
+        request: _paramserver_pb2.ListModelsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.ListModelsResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ListModelsResponse]]: ...
+    ) -> _typing.Union[_paramserver_pb2.ListModelsResponse, _abc.Awaitable[_paramserver_pb2.ListModelsResponse]]: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Ready(
         self,
-        request: paramserver.v1.paramserver_pb2.ReadyRequest,
+        request: _paramserver_pb2.ReadyRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.ReadyResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ReadyResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.ReadyResponse, _abc.Awaitable[_paramserver_pb2.ReadyResponse]]:
         """Waits up to `wait_ms` for the round's roster (its list of workers). The caller repeats the call until the roster
         arrives.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListRounds(
         self,
-        request: paramserver.v1.paramserver_pb2.ListRoundsRequest,
+        request: _paramserver_pb2.ListRoundsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.ListRoundsResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ListRoundsResponse]]: ...
+    ) -> _typing.Union[_paramserver_pb2.ListRoundsResponse, _abc.Awaitable[_paramserver_pb2.ListRoundsResponse]]: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def SetLearningRate(
         self,
-        request: paramserver.v1.paramserver_pb2.SetLearningRateRequest,
+        request: _paramserver_pb2.SetLearningRateRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.SetLearningRateResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.SetLearningRateResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.SetLearningRateResponse, _abc.Awaitable[_paramserver_pb2.SetLearningRateResponse]]:
         """Returns when the change is in effect in every data group."""
 
-def add_CatalogueServicer_to_server(servicer: CatalogueServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_CatalogueServicer_to_server(servicer: CatalogueServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class DataStub:
     """Reads and updates the blocks of models. Each data group stores some of the blocks."""
 
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    PushPull: grpc.StreamStreamMultiCallable[
-        paramserver.v1.paramserver_pb2.PushFrame,
-        paramserver.v1.paramserver_pb2.BlockFrame,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> DataAsyncStub: ...
+    PushPull: _grpc.StreamStreamMultiCallable[_paramserver_pb2.PushFrame, _paramserver_pb2.BlockFrame]
     """Sends gradients and returns updated weights. Served by the group's leader."""
-
-    Initialize: grpc.StreamStreamMultiCallable[
-        paramserver.v1.paramserver_pb2.PushFrame,
-        paramserver.v1.paramserver_pb2.BlockFrame,
-    ]
+    Initialize: _grpc.StreamStreamMultiCallable[_paramserver_pb2.PushFrame, _paramserver_pb2.BlockFrame]
     """Sends a model's initial values. Served by the group's leader."""
-
-    Pull: grpc.UnaryStreamMultiCallable[
-        paramserver.v1.paramserver_pb2.PullRequest,
-        paramserver.v1.paramserver_pb2.BlockFrame,
-    ]
+    Pull: _grpc.UnaryStreamMultiCallable[_paramserver_pb2.PullRequest, _paramserver_pb2.BlockFrame]
     """Reads weights from any replica."""
-
-    Gather: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.GatherRequest,
-        paramserver.v1.paramserver_pb2.GatherResponse,
-    ]
+    Gather: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.GatherRequest, _paramserver_pb2.GatherResponse]
     """Contributes a small value and waits up to `wait_ms` for a value from every rank. Gather, PutState and GetState are
     served by the leader of the group that holds the model's first block.
     """
-
-    PutState: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.PutStateRequest,
-        paramserver.v1.paramserver_pb2.PutStateResponse,
-    ]
+    PutState: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.PutStateRequest, _paramserver_pb2.PutStateResponse]
     """Stores a small per-rank value, and returns once it is committed."""
-
-    GetState: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.GetStateRequest,
-        paramserver.v1.paramserver_pb2.GetStateResponse,
-    ]
+    GetState: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.GetStateRequest, _paramserver_pb2.GetStateResponse]
     """Reads a small per-rank value. The read is linearizable."""
-
-    Lookup: grpc.UnaryStreamMultiCallable[
-        paramserver.v1.paramserver_pb2.LookupRequest,
-        paramserver.v1.paramserver_pb2.BlockFrame,
-    ]
+    Lookup: _grpc.UnaryStreamMultiCallable[_paramserver_pb2.LookupRequest, _paramserver_pb2.BlockFrame]
     """Reads rows of embedding tables from any replica."""
-
-    PrepareLookups: grpc.StreamStreamMultiCallable[
-        paramserver.v1.paramserver_pb2.PreparedFrame,
-        paramserver.v1.paramserver_pb2.PreparedFrame,
-    ]
+    PrepareLookups: _grpc.StreamStreamMultiCallable[_paramserver_pb2.PreparedFrame, _paramserver_pb2.PreparedFrame]
     """Opens a connection on which the Python client sends lookups with a fixed header."""
-
-    LoadRows: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.LoadRowsRequest,
-        paramserver.v1.paramserver_pb2.LoadRowsResponse,
-    ]
+    LoadRows: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.LoadRowsRequest, _paramserver_pb2.LoadRowsResponse]
     """Loads table rows before the model is opened. Served by the group's leader."""
-
-    EditRows: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.EditRowsRequest,
-        paramserver.v1.paramserver_pb2.EditRowsResponse,
-    ]
+    EditRows: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.EditRowsRequest, _paramserver_pb2.EditRowsResponse]
     """Writes or deletes rows of an open model exactly once. Served by the group's leader."""
-
-    FindRows: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.FindRowsRequest,
-        paramserver.v1.paramserver_pb2.FindRowsResponse,
-    ]
+    FindRows: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.FindRowsRequest, _paramserver_pb2.FindRowsResponse]
     """Counts the edits so far, and reports which keys have a row. Served by the group's leader, and linearizable."""
 
-class DataAsyncStub:
+@_typing.type_check_only
+class DataAsyncStub(DataStub):
     """Reads and updates the blocks of models. Each data group stores some of the blocks."""
 
-    PushPull: grpc.aio.StreamStreamMultiCallable[
-        paramserver.v1.paramserver_pb2.PushFrame,
-        paramserver.v1.paramserver_pb2.BlockFrame,
-    ]
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    PushPull: _aio.StreamStreamMultiCallable[_paramserver_pb2.PushFrame, _paramserver_pb2.BlockFrame]  # type: ignore[assignment]
     """Sends gradients and returns updated weights. Served by the group's leader."""
-
-    Initialize: grpc.aio.StreamStreamMultiCallable[
-        paramserver.v1.paramserver_pb2.PushFrame,
-        paramserver.v1.paramserver_pb2.BlockFrame,
-    ]
+    Initialize: _aio.StreamStreamMultiCallable[_paramserver_pb2.PushFrame, _paramserver_pb2.BlockFrame]  # type: ignore[assignment]
     """Sends a model's initial values. Served by the group's leader."""
-
-    Pull: grpc.aio.UnaryStreamMultiCallable[
-        paramserver.v1.paramserver_pb2.PullRequest,
-        paramserver.v1.paramserver_pb2.BlockFrame,
-    ]
+    Pull: _aio.UnaryStreamMultiCallable[_paramserver_pb2.PullRequest, _paramserver_pb2.BlockFrame]  # type: ignore[assignment]
     """Reads weights from any replica."""
-
-    Gather: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.GatherRequest,
-        paramserver.v1.paramserver_pb2.GatherResponse,
-    ]
+    Gather: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.GatherRequest, _paramserver_pb2.GatherResponse]  # type: ignore[assignment]
     """Contributes a small value and waits up to `wait_ms` for a value from every rank. Gather, PutState and GetState are
     served by the leader of the group that holds the model's first block.
     """
-
-    PutState: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.PutStateRequest,
-        paramserver.v1.paramserver_pb2.PutStateResponse,
-    ]
+    PutState: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.PutStateRequest, _paramserver_pb2.PutStateResponse]  # type: ignore[assignment]
     """Stores a small per-rank value, and returns once it is committed."""
-
-    GetState: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.GetStateRequest,
-        paramserver.v1.paramserver_pb2.GetStateResponse,
-    ]
+    GetState: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.GetStateRequest, _paramserver_pb2.GetStateResponse]  # type: ignore[assignment]
     """Reads a small per-rank value. The read is linearizable."""
-
-    Lookup: grpc.aio.UnaryStreamMultiCallable[
-        paramserver.v1.paramserver_pb2.LookupRequest,
-        paramserver.v1.paramserver_pb2.BlockFrame,
-    ]
+    Lookup: _aio.UnaryStreamMultiCallable[_paramserver_pb2.LookupRequest, _paramserver_pb2.BlockFrame]  # type: ignore[assignment]
     """Reads rows of embedding tables from any replica."""
-
-    PrepareLookups: grpc.aio.StreamStreamMultiCallable[
-        paramserver.v1.paramserver_pb2.PreparedFrame,
-        paramserver.v1.paramserver_pb2.PreparedFrame,
-    ]
+    PrepareLookups: _aio.StreamStreamMultiCallable[_paramserver_pb2.PreparedFrame, _paramserver_pb2.PreparedFrame]  # type: ignore[assignment]
     """Opens a connection on which the Python client sends lookups with a fixed header."""
-
-    LoadRows: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.LoadRowsRequest,
-        paramserver.v1.paramserver_pb2.LoadRowsResponse,
-    ]
+    LoadRows: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.LoadRowsRequest, _paramserver_pb2.LoadRowsResponse]  # type: ignore[assignment]
     """Loads table rows before the model is opened. Served by the group's leader."""
-
-    EditRows: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.EditRowsRequest,
-        paramserver.v1.paramserver_pb2.EditRowsResponse,
-    ]
+    EditRows: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.EditRowsRequest, _paramserver_pb2.EditRowsResponse]  # type: ignore[assignment]
     """Writes or deletes rows of an open model exactly once. Served by the group's leader."""
-
-    FindRows: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.FindRowsRequest,
-        paramserver.v1.paramserver_pb2.FindRowsResponse,
-    ]
+    FindRows: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.FindRowsRequest, _paramserver_pb2.FindRowsResponse]  # type: ignore[assignment]
     """Counts the edits so far, and reports which keys have a row. Served by the group's leader, and linearizable."""
 
-class DataServicer(metaclass=abc.ABCMeta):
+class DataServicer(metaclass=_abc_1.ABCMeta):
     """Reads and updates the blocks of models. Each data group stores some of the blocks."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def PushPull(
         self,
-        request_iterator: _MaybeAsyncIterator[paramserver.v1.paramserver_pb2.PushFrame],
+        request_iterator: _MaybeAsyncIterator[_paramserver_pb2.PushFrame],
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[paramserver.v1.paramserver_pb2.BlockFrame], collections.abc.AsyncIterator[paramserver.v1.paramserver_pb2.BlockFrame]]:
+    ) -> _typing.Union[_abc.Iterator[_paramserver_pb2.BlockFrame], _abc.AsyncIterator[_paramserver_pb2.BlockFrame]]:
         """Sends gradients and returns updated weights. Served by the group's leader."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Initialize(
         self,
-        request_iterator: _MaybeAsyncIterator[paramserver.v1.paramserver_pb2.PushFrame],
+        request_iterator: _MaybeAsyncIterator[_paramserver_pb2.PushFrame],
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[paramserver.v1.paramserver_pb2.BlockFrame], collections.abc.AsyncIterator[paramserver.v1.paramserver_pb2.BlockFrame]]:
+    ) -> _typing.Union[_abc.Iterator[_paramserver_pb2.BlockFrame], _abc.AsyncIterator[_paramserver_pb2.BlockFrame]]:
         """Sends a model's initial values. Served by the group's leader."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Pull(
         self,
-        request: paramserver.v1.paramserver_pb2.PullRequest,
+        request: _paramserver_pb2.PullRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[paramserver.v1.paramserver_pb2.BlockFrame], collections.abc.AsyncIterator[paramserver.v1.paramserver_pb2.BlockFrame]]:
+    ) -> _typing.Union[_abc.Iterator[_paramserver_pb2.BlockFrame], _abc.AsyncIterator[_paramserver_pb2.BlockFrame]]:
         """Reads weights from any replica."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Gather(
         self,
-        request: paramserver.v1.paramserver_pb2.GatherRequest,
+        request: _paramserver_pb2.GatherRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.GatherResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.GatherResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.GatherResponse, _abc.Awaitable[_paramserver_pb2.GatherResponse]]:
         """Contributes a small value and waits up to `wait_ms` for a value from every rank. Gather, PutState and GetState are
         served by the leader of the group that holds the model's first block.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def PutState(
         self,
-        request: paramserver.v1.paramserver_pb2.PutStateRequest,
+        request: _paramserver_pb2.PutStateRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.PutStateResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.PutStateResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.PutStateResponse, _abc.Awaitable[_paramserver_pb2.PutStateResponse]]:
         """Stores a small per-rank value, and returns once it is committed."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetState(
         self,
-        request: paramserver.v1.paramserver_pb2.GetStateRequest,
+        request: _paramserver_pb2.GetStateRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.GetStateResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.GetStateResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.GetStateResponse, _abc.Awaitable[_paramserver_pb2.GetStateResponse]]:
         """Reads a small per-rank value. The read is linearizable."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Lookup(
         self,
-        request: paramserver.v1.paramserver_pb2.LookupRequest,
+        request: _paramserver_pb2.LookupRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[paramserver.v1.paramserver_pb2.BlockFrame], collections.abc.AsyncIterator[paramserver.v1.paramserver_pb2.BlockFrame]]:
+    ) -> _typing.Union[_abc.Iterator[_paramserver_pb2.BlockFrame], _abc.AsyncIterator[_paramserver_pb2.BlockFrame]]:
         """Reads rows of embedding tables from any replica."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def PrepareLookups(
         self,
-        request_iterator: _MaybeAsyncIterator[paramserver.v1.paramserver_pb2.PreparedFrame],
+        request_iterator: _MaybeAsyncIterator[_paramserver_pb2.PreparedFrame],
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[paramserver.v1.paramserver_pb2.PreparedFrame], collections.abc.AsyncIterator[paramserver.v1.paramserver_pb2.PreparedFrame]]:
+    ) -> _typing.Union[_abc.Iterator[_paramserver_pb2.PreparedFrame], _abc.AsyncIterator[_paramserver_pb2.PreparedFrame]]:
         """Opens a connection on which the Python client sends lookups with a fixed header."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def LoadRows(
         self,
-        request: paramserver.v1.paramserver_pb2.LoadRowsRequest,
+        request: _paramserver_pb2.LoadRowsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.LoadRowsResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.LoadRowsResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.LoadRowsResponse, _abc.Awaitable[_paramserver_pb2.LoadRowsResponse]]:
         """Loads table rows before the model is opened. Served by the group's leader."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def EditRows(
         self,
-        request: paramserver.v1.paramserver_pb2.EditRowsRequest,
+        request: _paramserver_pb2.EditRowsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.EditRowsResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.EditRowsResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.EditRowsResponse, _abc.Awaitable[_paramserver_pb2.EditRowsResponse]]:
         """Writes or deletes rows of an open model exactly once. Served by the group's leader."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def FindRows(
         self,
-        request: paramserver.v1.paramserver_pb2.FindRowsRequest,
+        request: _paramserver_pb2.FindRowsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.FindRowsResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.FindRowsResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.FindRowsResponse, _abc.Awaitable[_paramserver_pb2.FindRowsResponse]]:
         """Counts the edits so far, and reports which keys have a row. Served by the group's leader, and linearizable."""
 
-def add_DataServicer_to_server(servicer: DataServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_DataServicer_to_server(servicer: DataServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class LocksStub:
     """Locks and barriers. Group 0's leader serves these calls, and other nodes respond with NOT_LEADER and a hint."""
 
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    Acquire: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.AcquireLockRequest,
-        paramserver.v1.paramserver_pb2.AcquireLockResponse,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> LocksAsyncStub: ...
+    Acquire: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.AcquireLockRequest, _paramserver_pb2.AcquireLockResponse]
     """Adds a claim to the lock's queue. Renew reports when the claim holds the lock."""
-
-    Renew: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.RenewLockRequest,
-        paramserver.v1.paramserver_pb2.RenewLockResponse,
-    ]
+    Renew: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.RenewLockRequest, _paramserver_pb2.RenewLockResponse]
     """Renews a claim and waits up to `wait_ms` for the lock. The result is linearizable."""
-
-    Release: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ReleaseLockRequest,
-        paramserver.v1.paramserver_pb2.ReleaseLockResponse,
-    ]
+    Release: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.ReleaseLockRequest, _paramserver_pb2.ReleaseLockResponse]
     """Ends a claim. Repeating the call is safe."""
-
-    Arrive: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ArriveRequest,
-        paramserver.v1.paramserver_pb2.ArriveResponse,
-    ]
+    Arrive: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.ArriveRequest, _paramserver_pb2.ArriveResponse]
     """Waits at a barrier. The caller repeats the call until the barrier is passed."""
+    List: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.ListLocksRequest, _paramserver_pb2.ListLocksResponse]
 
-    List: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ListLocksRequest,
-        paramserver.v1.paramserver_pb2.ListLocksResponse,
-    ]
-
-class LocksAsyncStub:
+@_typing.type_check_only
+class LocksAsyncStub(LocksStub):
     """Locks and barriers. Group 0's leader serves these calls, and other nodes respond with NOT_LEADER and a hint."""
 
-    Acquire: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.AcquireLockRequest,
-        paramserver.v1.paramserver_pb2.AcquireLockResponse,
-    ]
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Acquire: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.AcquireLockRequest, _paramserver_pb2.AcquireLockResponse]  # type: ignore[assignment]
     """Adds a claim to the lock's queue. Renew reports when the claim holds the lock."""
-
-    Renew: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.RenewLockRequest,
-        paramserver.v1.paramserver_pb2.RenewLockResponse,
-    ]
+    Renew: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.RenewLockRequest, _paramserver_pb2.RenewLockResponse]  # type: ignore[assignment]
     """Renews a claim and waits up to `wait_ms` for the lock. The result is linearizable."""
-
-    Release: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ReleaseLockRequest,
-        paramserver.v1.paramserver_pb2.ReleaseLockResponse,
-    ]
+    Release: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.ReleaseLockRequest, _paramserver_pb2.ReleaseLockResponse]  # type: ignore[assignment]
     """Ends a claim. Repeating the call is safe."""
-
-    Arrive: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ArriveRequest,
-        paramserver.v1.paramserver_pb2.ArriveResponse,
-    ]
+    Arrive: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.ArriveRequest, _paramserver_pb2.ArriveResponse]  # type: ignore[assignment]
     """Waits at a barrier. The caller repeats the call until the barrier is passed."""
+    List: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.ListLocksRequest, _paramserver_pb2.ListLocksResponse]  # type: ignore[assignment]
 
-    List: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ListLocksRequest,
-        paramserver.v1.paramserver_pb2.ListLocksResponse,
-    ]
-
-class LocksServicer(metaclass=abc.ABCMeta):
+class LocksServicer(metaclass=_abc_1.ABCMeta):
     """Locks and barriers. Group 0's leader serves these calls, and other nodes respond with NOT_LEADER and a hint."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Acquire(
         self,
-        request: paramserver.v1.paramserver_pb2.AcquireLockRequest,
+        request: _paramserver_pb2.AcquireLockRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.AcquireLockResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.AcquireLockResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.AcquireLockResponse, _abc.Awaitable[_paramserver_pb2.AcquireLockResponse]]:
         """Adds a claim to the lock's queue. Renew reports when the claim holds the lock."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Renew(
         self,
-        request: paramserver.v1.paramserver_pb2.RenewLockRequest,
+        request: _paramserver_pb2.RenewLockRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.RenewLockResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.RenewLockResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.RenewLockResponse, _abc.Awaitable[_paramserver_pb2.RenewLockResponse]]:
         """Renews a claim and waits up to `wait_ms` for the lock. The result is linearizable."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Release(
         self,
-        request: paramserver.v1.paramserver_pb2.ReleaseLockRequest,
+        request: _paramserver_pb2.ReleaseLockRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.ReleaseLockResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ReleaseLockResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.ReleaseLockResponse, _abc.Awaitable[_paramserver_pb2.ReleaseLockResponse]]:
         """Ends a claim. Repeating the call is safe."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Arrive(
         self,
-        request: paramserver.v1.paramserver_pb2.ArriveRequest,
+        request: _paramserver_pb2.ArriveRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.ArriveResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ArriveResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.ArriveResponse, _abc.Awaitable[_paramserver_pb2.ArriveResponse]]:
         """Waits at a barrier. The caller repeats the call until the barrier is passed."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def List(
         self,
-        request: paramserver.v1.paramserver_pb2.ListLocksRequest,
+        request: _paramserver_pb2.ListLocksRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.ListLocksResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ListLocksResponse]]: ...
+    ) -> _typing.Union[_paramserver_pb2.ListLocksResponse, _abc.Awaitable[_paramserver_pb2.ListLocksResponse]]: ...
 
-def add_LocksServicer_to_server(servicer: LocksServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_LocksServicer_to_server(servicer: LocksServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class WatchStub:
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    Announcements: grpc.UnaryStreamMultiCallable[
-        paramserver.v1.paramserver_pb2.AnnouncementsRequest,
-        paramserver.v1.paramserver_pb2.Announcement,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> WatchAsyncStub: ...
+    Announcements: _grpc.UnaryStreamMultiCallable[_paramserver_pb2.AnnouncementsRequest, _paramserver_pb2.Announcement]
     """Announces the leader of each group. A worker keeps one lightweight stream to each node."""
 
-class WatchAsyncStub:
-    Announcements: grpc.aio.UnaryStreamMultiCallable[
-        paramserver.v1.paramserver_pb2.AnnouncementsRequest,
-        paramserver.v1.paramserver_pb2.Announcement,
-    ]
+@_typing.type_check_only
+class WatchAsyncStub(WatchStub):
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Announcements: _aio.UnaryStreamMultiCallable[_paramserver_pb2.AnnouncementsRequest, _paramserver_pb2.Announcement]  # type: ignore[assignment]
     """Announces the leader of each group. A worker keeps one lightweight stream to each node."""
 
-class WatchServicer(metaclass=abc.ABCMeta):
-    @abc.abstractmethod
+class WatchServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
     def Announcements(
         self,
-        request: paramserver.v1.paramserver_pb2.AnnouncementsRequest,
+        request: _paramserver_pb2.AnnouncementsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[paramserver.v1.paramserver_pb2.Announcement], collections.abc.AsyncIterator[paramserver.v1.paramserver_pb2.Announcement]]:
+    ) -> _typing.Union[_abc.Iterator[_paramserver_pb2.Announcement], _abc.AsyncIterator[_paramserver_pb2.Announcement]]:
         """Announces the leader of each group. A worker keeps one lightweight stream to each node."""
 
-def add_WatchServicer_to_server(servicer: WatchServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_WatchServicer_to_server(servicer: WatchServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class AdminStub:
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    Status: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.StatusRequest,
-        paramserver.v1.paramserver_pb2.NodeStatus,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> AdminAsyncStub: ...
+    Status: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.StatusRequest, _paramserver_pb2.NodeStatus]
     """Any node reports its own status."""
-
-    Members: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.MembersRequest,
-        paramserver.v1.paramserver_pb2.MembersDescription,
-    ]
+    Members: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.MembersRequest, _paramserver_pb2.MembersDescription]
     """Served by group 0's leader. Other nodes respond with NOT_LEADER and a hint."""
-
-    Reshape: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ReshapeRequest,
-        paramserver.v1.paramserver_pb2.ReshapeResponse,
-    ]
+    Reshape: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.ReshapeRequest, _paramserver_pb2.ReshapeResponse]
     """Changes nodes, group members or leaders. Served by group 0's leader."""
-
-    Tokens: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.TokensRequest,
-        paramserver.v1.paramserver_pb2.TokensResponse,
-    ]
+    Tokens: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.TokensRequest, _paramserver_pb2.TokensResponse]
     """Manages access tokens. Served by group 0's leader."""
-
-    Backup: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.BackupRequest,
-        paramserver.v1.paramserver_pb2.BackupResponse,
-    ]
+    Backup: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.BackupRequest, _paramserver_pb2.BackupResponse]
     """Returns the cluster state that no other call exposes. Served by group 0's leader."""
-
-    Restore: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.RestoreRequest,
-        paramserver.v1.paramserver_pb2.RestoreResponse,
-    ]
+    Restore: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.RestoreRequest, _paramserver_pb2.RestoreResponse]
     """Restores the result of Backup into a cluster that lacks it. Served by group 0's leader."""
-
-    Init: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.InitRequest,
-        paramserver.v1.paramserver_pb2.InitResponse,
-    ]
+    Init: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.InitRequest, _paramserver_pb2.InitResponse]
     """Founds a cluster on servers that wait with --join-cluster. Any server responds."""
 
-class AdminAsyncStub:
-    Status: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.StatusRequest,
-        paramserver.v1.paramserver_pb2.NodeStatus,
-    ]
+@_typing.type_check_only
+class AdminAsyncStub(AdminStub):
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Status: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.StatusRequest, _paramserver_pb2.NodeStatus]  # type: ignore[assignment]
     """Any node reports its own status."""
-
-    Members: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.MembersRequest,
-        paramserver.v1.paramserver_pb2.MembersDescription,
-    ]
+    Members: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.MembersRequest, _paramserver_pb2.MembersDescription]  # type: ignore[assignment]
     """Served by group 0's leader. Other nodes respond with NOT_LEADER and a hint."""
-
-    Reshape: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ReshapeRequest,
-        paramserver.v1.paramserver_pb2.ReshapeResponse,
-    ]
+    Reshape: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.ReshapeRequest, _paramserver_pb2.ReshapeResponse]  # type: ignore[assignment]
     """Changes nodes, group members or leaders. Served by group 0's leader."""
-
-    Tokens: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.TokensRequest,
-        paramserver.v1.paramserver_pb2.TokensResponse,
-    ]
+    Tokens: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.TokensRequest, _paramserver_pb2.TokensResponse]  # type: ignore[assignment]
     """Manages access tokens. Served by group 0's leader."""
-
-    Backup: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.BackupRequest,
-        paramserver.v1.paramserver_pb2.BackupResponse,
-    ]
+    Backup: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.BackupRequest, _paramserver_pb2.BackupResponse]  # type: ignore[assignment]
     """Returns the cluster state that no other call exposes. Served by group 0's leader."""
-
-    Restore: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.RestoreRequest,
-        paramserver.v1.paramserver_pb2.RestoreResponse,
-    ]
+    Restore: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.RestoreRequest, _paramserver_pb2.RestoreResponse]  # type: ignore[assignment]
     """Restores the result of Backup into a cluster that lacks it. Served by group 0's leader."""
-
-    Init: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.InitRequest,
-        paramserver.v1.paramserver_pb2.InitResponse,
-    ]
+    Init: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.InitRequest, _paramserver_pb2.InitResponse]  # type: ignore[assignment]
     """Founds a cluster on servers that wait with --join-cluster. Any server responds."""
 
-class AdminServicer(metaclass=abc.ABCMeta):
-    @abc.abstractmethod
+class AdminServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
     def Status(
         self,
-        request: paramserver.v1.paramserver_pb2.StatusRequest,
+        request: _paramserver_pb2.StatusRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.NodeStatus, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.NodeStatus]]:
+    ) -> _typing.Union[_paramserver_pb2.NodeStatus, _abc.Awaitable[_paramserver_pb2.NodeStatus]]:
         """Any node reports its own status."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Members(
         self,
-        request: paramserver.v1.paramserver_pb2.MembersRequest,
+        request: _paramserver_pb2.MembersRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.MembersDescription, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.MembersDescription]]:
+    ) -> _typing.Union[_paramserver_pb2.MembersDescription, _abc.Awaitable[_paramserver_pb2.MembersDescription]]:
         """Served by group 0's leader. Other nodes respond with NOT_LEADER and a hint."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Reshape(
         self,
-        request: paramserver.v1.paramserver_pb2.ReshapeRequest,
+        request: _paramserver_pb2.ReshapeRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.ReshapeResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ReshapeResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.ReshapeResponse, _abc.Awaitable[_paramserver_pb2.ReshapeResponse]]:
         """Changes nodes, group members or leaders. Served by group 0's leader."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Tokens(
         self,
-        request: paramserver.v1.paramserver_pb2.TokensRequest,
+        request: _paramserver_pb2.TokensRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.TokensResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.TokensResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.TokensResponse, _abc.Awaitable[_paramserver_pb2.TokensResponse]]:
         """Manages access tokens. Served by group 0's leader."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Backup(
         self,
-        request: paramserver.v1.paramserver_pb2.BackupRequest,
+        request: _paramserver_pb2.BackupRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.BackupResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.BackupResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.BackupResponse, _abc.Awaitable[_paramserver_pb2.BackupResponse]]:
         """Returns the cluster state that no other call exposes. Served by group 0's leader."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Restore(
         self,
-        request: paramserver.v1.paramserver_pb2.RestoreRequest,
+        request: _paramserver_pb2.RestoreRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.RestoreResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.RestoreResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.RestoreResponse, _abc.Awaitable[_paramserver_pb2.RestoreResponse]]:
         """Restores the result of Backup into a cluster that lacks it. Served by group 0's leader."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Init(
         self,
-        request: paramserver.v1.paramserver_pb2.InitRequest,
+        request: _paramserver_pb2.InitRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.InitResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.InitResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.InitResponse, _abc.Awaitable[_paramserver_pb2.InitResponse]]:
         """Founds a cluster on servers that wait with --join-cluster. Any server responds."""
 
-def add_AdminServicer_to_server(servicer: AdminServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_AdminServicer_to_server(servicer: AdminServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class InternalStub:
     """Calls between servers. Group 0's leader sends idempotent commands to data groups, and orders to nodes."""
 
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    Execute: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ExecuteRequest,
-        paramserver.v1.paramserver_pb2.ExecuteResponse,
-    ]
-
-    Order: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.OrderRequest,
-        paramserver.v1.paramserver_pb2.OrderResponse,
-    ]
-
-    Relay: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.RelayRequest,
-        paramserver.v1.paramserver_pb2.RelayResponse,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> InternalAsyncStub: ...
+    Execute: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.ExecuteRequest, _paramserver_pb2.ExecuteResponse]
+    Order: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.OrderRequest, _paramserver_pb2.OrderResponse]
+    Relay: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.RelayRequest, _paramserver_pb2.RelayResponse]
     """Makes a call to another node on behalf of a caller that cannot reach that node."""
-
-    Consult: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ConsultRequest,
-        paramserver.v1.paramserver_pb2.ConsultResponse,
-    ]
+    Consult: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.ConsultRequest, _paramserver_pb2.ConsultResponse]
     """Returns what this node knows about its cluster. A node calls it on a peer with which a handshake has failed."""
-
-    Join: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.JoinRequest,
-        paramserver.v1.paramserver_pb2.JoinResponse,
-    ]
+    Join: _grpc.UnaryUnaryMultiCallable[_paramserver_pb2.JoinRequest, _paramserver_pb2.JoinResponse]
     """Assigns a number to a server that was started with --join-cluster."""
 
-class InternalAsyncStub:
+@_typing.type_check_only
+class InternalAsyncStub(InternalStub):
     """Calls between servers. Group 0's leader sends idempotent commands to data groups, and orders to nodes."""
 
-    Execute: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ExecuteRequest,
-        paramserver.v1.paramserver_pb2.ExecuteResponse,
-    ]
-
-    Order: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.OrderRequest,
-        paramserver.v1.paramserver_pb2.OrderResponse,
-    ]
-
-    Relay: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.RelayRequest,
-        paramserver.v1.paramserver_pb2.RelayResponse,
-    ]
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Execute: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.ExecuteRequest, _paramserver_pb2.ExecuteResponse]  # type: ignore[assignment]
+    Order: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.OrderRequest, _paramserver_pb2.OrderResponse]  # type: ignore[assignment]
+    Relay: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.RelayRequest, _paramserver_pb2.RelayResponse]  # type: ignore[assignment]
     """Makes a call to another node on behalf of a caller that cannot reach that node."""
-
-    Consult: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.ConsultRequest,
-        paramserver.v1.paramserver_pb2.ConsultResponse,
-    ]
+    Consult: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.ConsultRequest, _paramserver_pb2.ConsultResponse]  # type: ignore[assignment]
     """Returns what this node knows about its cluster. A node calls it on a peer with which a handshake has failed."""
-
-    Join: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.paramserver_pb2.JoinRequest,
-        paramserver.v1.paramserver_pb2.JoinResponse,
-    ]
+    Join: _aio.UnaryUnaryMultiCallable[_paramserver_pb2.JoinRequest, _paramserver_pb2.JoinResponse]  # type: ignore[assignment]
     """Assigns a number to a server that was started with --join-cluster."""
 
-class InternalServicer(metaclass=abc.ABCMeta):
+class InternalServicer(metaclass=_abc_1.ABCMeta):
     """Calls between servers. Group 0's leader sends idempotent commands to data groups, and orders to nodes."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Execute(
         self,
-        request: paramserver.v1.paramserver_pb2.ExecuteRequest,
+        request: _paramserver_pb2.ExecuteRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.ExecuteResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ExecuteResponse]]: ...
+    ) -> _typing.Union[_paramserver_pb2.ExecuteResponse, _abc.Awaitable[_paramserver_pb2.ExecuteResponse]]: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Order(
         self,
-        request: paramserver.v1.paramserver_pb2.OrderRequest,
+        request: _paramserver_pb2.OrderRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.OrderResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.OrderResponse]]: ...
+    ) -> _typing.Union[_paramserver_pb2.OrderResponse, _abc.Awaitable[_paramserver_pb2.OrderResponse]]: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Relay(
         self,
-        request: paramserver.v1.paramserver_pb2.RelayRequest,
+        request: _paramserver_pb2.RelayRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.RelayResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.RelayResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.RelayResponse, _abc.Awaitable[_paramserver_pb2.RelayResponse]]:
         """Makes a call to another node on behalf of a caller that cannot reach that node."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Consult(
         self,
-        request: paramserver.v1.paramserver_pb2.ConsultRequest,
+        request: _paramserver_pb2.ConsultRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.ConsultResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.ConsultResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.ConsultResponse, _abc.Awaitable[_paramserver_pb2.ConsultResponse]]:
         """Returns what this node knows about its cluster. A node calls it on a peer with which a handshake has failed."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Join(
         self,
-        request: paramserver.v1.paramserver_pb2.JoinRequest,
+        request: _paramserver_pb2.JoinRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.paramserver_pb2.JoinResponse, collections.abc.Awaitable[paramserver.v1.paramserver_pb2.JoinResponse]]:
+    ) -> _typing.Union[_paramserver_pb2.JoinResponse, _abc.Awaitable[_paramserver_pb2.JoinResponse]]:
         """Assigns a number to a server that was started with --join-cluster."""
 
-def add_InternalServicer_to_server(servicer: InternalServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_InternalServicer_to_server(servicer: InternalServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

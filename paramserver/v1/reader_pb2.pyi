@@ -5,28 +5,28 @@ Reads a model's rows and tensors by name, at any server of a cluster. A reader n
 docs/protocol.md has examples, limits and errors.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _ReadConsistency:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _ReadConsistencyEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_ReadConsistency.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _ReadConsistencyEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ReadConsistency.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     READ_CONSISTENCY_UNSPECIFIED: _ReadConsistency.ValueType  # 0
     """The read meets `bounded_ms`, or it fails."""
     ALLOW_STALE: _ReadConsistency.ValueType  # 1
@@ -42,215 +42,243 @@ ALLOW_STALE: ReadConsistency.ValueType  # 1
 """The read is linearizable if a majority can confirm it. Otherwise, it returns the state of the most advanced replica,
 and sets `unconfirmed`. `bounded_ms` must be 0. Servers before 0.13.0 ignore this value.
 """
-global___ReadConsistency = ReadConsistency
+Global___ReadConsistency: _TypeAlias = ReadConsistency  # noqa: Y015
 
-@typing.final
-class GetRowsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetRowsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    TABLES_FIELD_NUMBER: builtins.int
-    BOUNDED_MS_FIELD_NUMBER: builtins.int
-    CLUSTER_NAME_FIELD_NUMBER: builtins.int
-    CONSISTENCY_FIELD_NUMBER: builtins.int
-    model: builtins.str
+    MODEL_FIELD_NUMBER: _builtins.int
+    TABLES_FIELD_NUMBER: _builtins.int
+    BOUNDED_MS_FIELD_NUMBER: _builtins.int
+    CLUSTER_NAME_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    model: _builtins.str
     """The model's name."""
-    bounded_ms: builtins.int
+    bounded_ms: _builtins.int
     """The consistency. With 0, the read is linearizable: it includes every update that was acknowledged before the
     request. Otherwise, it may lack the updates of this many milliseconds, and is faster.
     """
-    cluster_name: builtins.str
+    cluster_name: _builtins.str
     """If this is set, a server with another --cluster-name rejects the request."""
-    consistency: global___ReadConsistency.ValueType
-    @property
-    def tables(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TableKeys]: ...
+    consistency: Global___ReadConsistency.ValueType
+    @_builtins.property
+    def tables(self) -> _containers.RepeatedCompositeFieldContainer[Global___TableKeys]: ...
     def __init__(
         self,
         *,
-        model: builtins.str = ...,
-        tables: collections.abc.Iterable[global___TableKeys] | None = ...,
-        bounded_ms: builtins.int = ...,
-        cluster_name: builtins.str = ...,
-        consistency: global___ReadConsistency.ValueType = ...,
+        model: _builtins.str = ...,
+        tables: _abc.Iterable[Global___TableKeys] | None = ...,
+        bounded_ms: _builtins.int = ...,
+        cluster_name: _builtins.str = ...,
+        consistency: Global___ReadConsistency.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bounded_ms", b"bounded_ms", "cluster_name", b"cluster_name", "consistency", b"consistency", "model", b"model", "tables", b"tables"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounded_ms", b"bounded_ms", "cluster_name", b"cluster_name", "consistency", b"consistency", "model", b"model", "tables", b"tables"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetRowsRequest = GetRowsRequest
+Global___GetRowsRequest: _TypeAlias = GetRowsRequest  # noqa: Y015
 
-@typing.final
-class TableKeys(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TableKeys(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TABLE_FIELD_NUMBER: builtins.int
-    KEYS_FIELD_NUMBER: builtins.int
-    table: builtins.str
+    TABLE_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    table: _builtins.str
     """The name that the training script uses, also for a table of a collection."""
-    @property
-    def keys(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Plain keys in any order. They may repeat."""
 
     def __init__(
         self,
         *,
-        table: builtins.str = ...,
-        keys: collections.abc.Iterable[builtins.int] | None = ...,
+        table: _builtins.str = ...,
+        keys: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["keys", b"keys", "table", b"table"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "table", b"table"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TableKeys = TableKeys
+Global___TableKeys: _TypeAlias = TableKeys  # noqa: Y015
 
-@typing.final
-class GetRowsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetRowsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TABLES_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    AGE_MS_FIELD_NUMBER: builtins.int
-    UNCONFIRMED_FIELD_NUMBER: builtins.int
-    version: builtins.int
+    TABLES_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
     """The number of steps that the rows include. In an asynchronous model, it is a lower limit on their pushes."""
-    generation: builtins.int
+    generation: _builtins.int
     """Rises when the model is changed, divided or loaded from a checkpoint."""
-    age_ms: builtins.int
+    age_ms: _builtins.int
     """With `bounded_ms`, an upper limit on the age of the result."""
-    unconfirmed: builtins.bool
+    unconfirmed: _builtins.bool
     """With ALLOW_STALE, no majority has confirmed the result, so it may have any age."""
-    @property
-    def tables(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TableRows]:
+    @_builtins.property
+    def tables(self) -> _containers.RepeatedCompositeFieldContainer[Global___TableRows]:
         """In the order of the request."""
 
     def __init__(
         self,
         *,
-        tables: collections.abc.Iterable[global___TableRows] | None = ...,
-        version: builtins.int = ...,
-        generation: builtins.int = ...,
-        age_ms: builtins.int = ...,
-        unconfirmed: builtins.bool = ...,
+        tables: _abc.Iterable[Global___TableRows] | None = ...,
+        version: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        age_ms: _builtins.int = ...,
+        unconfirmed: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "generation", b"generation", "tables", b"tables", "unconfirmed", b"unconfirmed", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "generation", b"generation", "tables", b"tables", "unconfirmed", b"unconfirmed", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetRowsResponse = GetRowsResponse
+Global___GetRowsResponse: _TypeAlias = GetRowsResponse  # noqa: Y015
 
-@typing.final
-class TableRows(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TableRows(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TABLE_FIELD_NUMBER: builtins.int
-    DIM_FIELD_NUMBER: builtins.int
-    VALUES_FIELD_NUMBER: builtins.int
-    table: builtins.str
-    dim: builtins.int
-    @property
-    def values(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
+    TABLE_FIELD_NUMBER: _builtins.int
+    DIM_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    table: _builtins.str
+    dim: _builtins.int
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """`dim` values per key, in the order of the keys."""
 
     def __init__(
         self,
         *,
-        table: builtins.str = ...,
-        dim: builtins.int = ...,
-        values: collections.abc.Iterable[builtins.float] | None = ...,
+        table: _builtins.str = ...,
+        dim: _builtins.int = ...,
+        values: _abc.Iterable[_builtins.float] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["dim", b"dim", "table", b"table", "values", b"values"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dim", b"dim", "table", b"table", "values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TableRows = TableRows
+Global___TableRows: _TypeAlias = TableRows  # noqa: Y015
 
-@typing.final
-class GetTensorsRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetTensorsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MODEL_FIELD_NUMBER: builtins.int
-    NAMES_FIELD_NUMBER: builtins.int
-    BOUNDED_MS_FIELD_NUMBER: builtins.int
-    CLUSTER_NAME_FIELD_NUMBER: builtins.int
-    CONSISTENCY_FIELD_NUMBER: builtins.int
-    model: builtins.str
-    bounded_ms: builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    BOUNDED_MS_FIELD_NUMBER: _builtins.int
+    CLUSTER_NAME_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    model: _builtins.str
+    bounded_ms: _builtins.int
     """This field and the next two are as in GetRowsRequest."""
-    cluster_name: builtins.str
-    consistency: global___ReadConsistency.ValueType
-    @property
-    def names(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    cluster_name: _builtins.str
+    consistency: Global___ReadConsistency.ValueType
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The names or aliases of tensors. An empty list selects all tensors."""
 
     def __init__(
         self,
         *,
-        model: builtins.str = ...,
-        names: collections.abc.Iterable[builtins.str] | None = ...,
-        bounded_ms: builtins.int = ...,
-        cluster_name: builtins.str = ...,
-        consistency: global___ReadConsistency.ValueType = ...,
+        model: _builtins.str = ...,
+        names: _abc.Iterable[_builtins.str] | None = ...,
+        bounded_ms: _builtins.int = ...,
+        cluster_name: _builtins.str = ...,
+        consistency: Global___ReadConsistency.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["bounded_ms", b"bounded_ms", "cluster_name", b"cluster_name", "consistency", b"consistency", "model", b"model", "names", b"names"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bounded_ms", b"bounded_ms", "cluster_name", b"cluster_name", "consistency", b"consistency", "model", b"model", "names", b"names"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetTensorsRequest = GetTensorsRequest
+Global___GetTensorsRequest: _TypeAlias = GetTensorsRequest  # noqa: Y015
 
-@typing.final
-class GetTensorsResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class GetTensorsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TENSORS_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    AGE_MS_FIELD_NUMBER: builtins.int
-    MORE_FIELD_NUMBER: builtins.int
-    UNCONFIRMED_FIELD_NUMBER: builtins.int
-    version: builtins.int
+    TENSORS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
     """This field and the next two are as in GetRowsResponse."""
-    generation: builtins.int
-    age_ms: builtins.int
-    more: builtins.bool
+    generation: _builtins.int
+    age_ms: _builtins.int
+    more: _builtins.bool
     """In StreamTensors, whether the next response continues this one."""
-    unconfirmed: builtins.bool
+    unconfirmed: _builtins.bool
     """As in GetRowsResponse."""
-    @property
-    def tensors(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___TensorValues]:
+    @_builtins.property
+    def tensors(self) -> _containers.RepeatedCompositeFieldContainer[Global___TensorValues]:
         """In the order of the request, or else of the model."""
 
     def __init__(
         self,
         *,
-        tensors: collections.abc.Iterable[global___TensorValues] | None = ...,
-        version: builtins.int = ...,
-        generation: builtins.int = ...,
-        age_ms: builtins.int = ...,
-        more: builtins.bool = ...,
-        unconfirmed: builtins.bool = ...,
+        tensors: _abc.Iterable[Global___TensorValues] | None = ...,
+        version: _builtins.int = ...,
+        generation: _builtins.int = ...,
+        age_ms: _builtins.int = ...,
+        more: _builtins.bool = ...,
+        unconfirmed: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["age_ms", b"age_ms", "generation", b"generation", "more", b"more", "tensors", b"tensors", "unconfirmed", b"unconfirmed", "version", b"version"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "generation", b"generation", "more", b"more", "tensors", b"tensors", "unconfirmed", b"unconfirmed", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GetTensorsResponse = GetTensorsResponse
+Global___GetTensorsResponse: _TypeAlias = GetTensorsResponse  # noqa: Y015
 
-@typing.final
-class TensorValues(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class TensorValues(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    SHAPE_FIELD_NUMBER: builtins.int
-    VALUES_FIELD_NUMBER: builtins.int
-    OFFSET_FIELD_NUMBER: builtins.int
-    name: builtins.str
-    offset: builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    SHAPE_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    offset: _builtins.int
     """The position of `values` in the tensor. It is above 0 if they continue the last tensor of the previous response."""
-    @property
-    def shape(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def shape(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Empty for a scalar."""
 
-    @property
-    def values(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.float]:
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
         """In row-major order. They are float32 even if the workers compute in 16 bits."""
 
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        shape: collections.abc.Iterable[builtins.int] | None = ...,
-        values: collections.abc.Iterable[builtins.float] | None = ...,
-        offset: builtins.int = ...,
+        name: _builtins.str = ...,
+        shape: _abc.Iterable[_builtins.int] | None = ...,
+        values: _abc.Iterable[_builtins.float] | None = ...,
+        offset: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "offset", b"offset", "shape", b"shape", "values", b"values"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "offset", b"offset", "shape", b"shape", "values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___TensorValues = TensorValues
+Global___TensorValues: _TypeAlias = TensorValues  # noqa: Y015

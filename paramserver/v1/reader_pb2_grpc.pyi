@@ -5,19 +5,28 @@ Reads a model's rows and tensors by name, at any server of a cluster. A reader n
 docs/protocol.md has examples, limits and errors.
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import paramserver.v1.reader_pb2
-import typing
+from collections import abc as _abc
+from grpc import aio as _aio
+from paramserver.v1 import reader_pb2 as _reader_pb2
+import abc as _abc_1
+import grpc as _grpc
+import sys
+import typing as _typing
 
-_T = typing.TypeVar("_T")
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
+else:
+    from typing_extensions import Self as _Self
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+_T = _typing.TypeVar("_T")
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
+
+GRPC_GENERATED_VERSION: str
+GRPC_VERSION: str
 
 class ReaderStub:
     """Every call is safe to repeat. After UNAVAILABLE, DEADLINE_EXCEEDED or RESOURCE_EXHAUSTED, wait briefly and repeat it
@@ -25,97 +34,72 @@ class ReaderStub:
     that the request is too large. An error ends a stream.
     """
 
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    GetRows: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.reader_pb2.GetRowsRequest,
-        paramserver.v1.reader_pb2.GetRowsResponse,
-    ]
-
-    StreamRows: grpc.StreamStreamMultiCallable[
-        paramserver.v1.reader_pb2.GetRowsRequest,
-        paramserver.v1.reader_pb2.GetRowsResponse,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> ReaderAsyncStub: ...
+    GetRows: _grpc.UnaryUnaryMultiCallable[_reader_pb2.GetRowsRequest, _reader_pb2.GetRowsResponse]
+    StreamRows: _grpc.StreamStreamMultiCallable[_reader_pb2.GetRowsRequest, _reader_pb2.GetRowsResponse]
     """Responds to each request in order, and needs much less CPU time than GetRows. A response is never older than an
     earlier one on the same stream.
     """
-
-    GetTensors: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.reader_pb2.GetTensorsRequest,
-        paramserver.v1.reader_pb2.GetTensorsResponse,
-    ]
-
-    StreamTensors: grpc.StreamStreamMultiCallable[
-        paramserver.v1.reader_pb2.GetTensorsRequest,
-        paramserver.v1.reader_pb2.GetTensorsResponse,
-    ]
+    GetTensors: _grpc.UnaryUnaryMultiCallable[_reader_pb2.GetTensorsRequest, _reader_pb2.GetTensorsResponse]
+    StreamTensors: _grpc.StreamStreamMultiCallable[_reader_pb2.GetTensorsRequest, _reader_pb2.GetTensorsResponse]
     """Like StreamRows. It also serves tensors that are too large for one message, in several responses."""
 
-class ReaderAsyncStub:
+@_typing.type_check_only
+class ReaderAsyncStub(ReaderStub):
     """Every call is safe to repeat. After UNAVAILABLE, DEADLINE_EXCEEDED or RESOURCE_EXHAUSTED, wait briefly and repeat it
     at another server. The exception is gRPC's own RESOURCE_EXHAUSTED with "larger than max" in its message, which means
     that the request is too large. An error ends a stream.
     """
 
-    GetRows: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.reader_pb2.GetRowsRequest,
-        paramserver.v1.reader_pb2.GetRowsResponse,
-    ]
-
-    StreamRows: grpc.aio.StreamStreamMultiCallable[
-        paramserver.v1.reader_pb2.GetRowsRequest,
-        paramserver.v1.reader_pb2.GetRowsResponse,
-    ]
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    GetRows: _aio.UnaryUnaryMultiCallable[_reader_pb2.GetRowsRequest, _reader_pb2.GetRowsResponse]  # type: ignore[assignment]
+    StreamRows: _aio.StreamStreamMultiCallable[_reader_pb2.GetRowsRequest, _reader_pb2.GetRowsResponse]  # type: ignore[assignment]
     """Responds to each request in order, and needs much less CPU time than GetRows. A response is never older than an
     earlier one on the same stream.
     """
-
-    GetTensors: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.reader_pb2.GetTensorsRequest,
-        paramserver.v1.reader_pb2.GetTensorsResponse,
-    ]
-
-    StreamTensors: grpc.aio.StreamStreamMultiCallable[
-        paramserver.v1.reader_pb2.GetTensorsRequest,
-        paramserver.v1.reader_pb2.GetTensorsResponse,
-    ]
+    GetTensors: _aio.UnaryUnaryMultiCallable[_reader_pb2.GetTensorsRequest, _reader_pb2.GetTensorsResponse]  # type: ignore[assignment]
+    StreamTensors: _aio.StreamStreamMultiCallable[_reader_pb2.GetTensorsRequest, _reader_pb2.GetTensorsResponse]  # type: ignore[assignment]
     """Like StreamRows. It also serves tensors that are too large for one message, in several responses."""
 
-class ReaderServicer(metaclass=abc.ABCMeta):
+class ReaderServicer(metaclass=_abc_1.ABCMeta):
     """Every call is safe to repeat. After UNAVAILABLE, DEADLINE_EXCEEDED or RESOURCE_EXHAUSTED, wait briefly and repeat it
     at another server. The exception is gRPC's own RESOURCE_EXHAUSTED with "larger than max" in its message, which means
     that the request is too large. An error ends a stream.
     """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetRows(
         self,
-        request: paramserver.v1.reader_pb2.GetRowsRequest,
+        request: _reader_pb2.GetRowsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.reader_pb2.GetRowsResponse, collections.abc.Awaitable[paramserver.v1.reader_pb2.GetRowsResponse]]: ...
+    ) -> _typing.Union[_reader_pb2.GetRowsResponse, _abc.Awaitable[_reader_pb2.GetRowsResponse]]: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def StreamRows(
         self,
-        request_iterator: _MaybeAsyncIterator[paramserver.v1.reader_pb2.GetRowsRequest],
+        request_iterator: _MaybeAsyncIterator[_reader_pb2.GetRowsRequest],
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[paramserver.v1.reader_pb2.GetRowsResponse], collections.abc.AsyncIterator[paramserver.v1.reader_pb2.GetRowsResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_reader_pb2.GetRowsResponse], _abc.AsyncIterator[_reader_pb2.GetRowsResponse]]:
         """Responds to each request in order, and needs much less CPU time than GetRows. A response is never older than an
         earlier one on the same stream.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetTensors(
         self,
-        request: paramserver.v1.reader_pb2.GetTensorsRequest,
+        request: _reader_pb2.GetTensorsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.reader_pb2.GetTensorsResponse, collections.abc.Awaitable[paramserver.v1.reader_pb2.GetTensorsResponse]]: ...
+    ) -> _typing.Union[_reader_pb2.GetTensorsResponse, _abc.Awaitable[_reader_pb2.GetTensorsResponse]]: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def StreamTensors(
         self,
-        request_iterator: _MaybeAsyncIterator[paramserver.v1.reader_pb2.GetTensorsRequest],
+        request_iterator: _MaybeAsyncIterator[_reader_pb2.GetTensorsRequest],
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[paramserver.v1.reader_pb2.GetTensorsResponse], collections.abc.AsyncIterator[paramserver.v1.reader_pb2.GetTensorsResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_reader_pb2.GetTensorsResponse], _abc.AsyncIterator[_reader_pb2.GetTensorsResponse]]:
         """Like StreamRows. It also serves tensors that are too large for one message, in several responses."""
 
-def add_ReaderServicer_to_server(servicer: ReaderServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_ReaderServicer_to_server(servicer: ReaderServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

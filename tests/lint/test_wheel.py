@@ -60,7 +60,7 @@ def test_wheel_contains_one_complete_typed_package(wheel: zipfile.ZipFile) -> No
     assert [name for name in shipped if not name.endswith(SUFFIXES)] == [
         f"paramserver/numerics/kernels/{binary_name()}"
     ]
-    assert "-cp311-abi3-" in (wheel.filename or "")
+    assert "-cp314-abi3-" in (wheel.filename or "")
     assert "paramserver/py.typed" in shipped
     assert any(name.startswith(f"{info}/") and name.endswith("LICENSE") for name in names)
     assert "paramserver = paramserver.cli:main" in commands

@@ -1,7 +1,7 @@
 """Compiles every C file of this directory into one extension module.
 
 The build hook and the Makefile run this file before the package is installed, so it uses only the standard library.
-The module uses Python's stable ABI, so one binary serves every Python from 3.11 on.
+The module uses Python's stable ABI, so one binary serves every Python from 3.14 on.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
  * Each file NAME.c exports its functions to Python in the array `PyMethodDef NAME_methods[]`. */
 #pragma once
 
-#define Py_LIMITED_API 0x030B0000
+#define Py_LIMITED_API 0x030E0000
 #define PY_SSIZE_T_CLEAN
 #include <Python.h>
 

@@ -5,56 +5,56 @@ gRPC's health checking protocol, from grpc/health/v1/health.proto (Copyright The
 Only our servers use this copy. In a client, use the stubs that come with your gRPC library.
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import paramserver.v1.standard.health_pb2
-import typing
+from collections import abc as _abc
+from grpc import aio as _aio
+from paramserver.v1.standard import health_pb2 as _health_pb2
+import abc as _abc_1
+import grpc as _grpc
+import sys
+import typing as _typing
 
-_T = typing.TypeVar("_T")
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
+else:
+    from typing_extensions import Self as _Self
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+_T = _typing.TypeVar("_T")
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
+GRPC_GENERATED_VERSION: str
+GRPC_VERSION: str
+
 class HealthStub:
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    Check: grpc.UnaryUnaryMultiCallable[
-        paramserver.v1.standard.health_pb2.HealthCheckRequest,
-        paramserver.v1.standard.health_pb2.HealthCheckResponse,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> HealthAsyncStub: ...
+    Check: _grpc.UnaryUnaryMultiCallable[_health_pb2.HealthCheckRequest, _health_pb2.HealthCheckResponse]
+    Watch: _grpc.UnaryStreamMultiCallable[_health_pb2.HealthCheckRequest, _health_pb2.HealthCheckResponse]
 
-    Watch: grpc.UnaryStreamMultiCallable[
-        paramserver.v1.standard.health_pb2.HealthCheckRequest,
-        paramserver.v1.standard.health_pb2.HealthCheckResponse,
-    ]
+@_typing.type_check_only
+class HealthAsyncStub(HealthStub):
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Check: _aio.UnaryUnaryMultiCallable[_health_pb2.HealthCheckRequest, _health_pb2.HealthCheckResponse]  # type: ignore[assignment]
+    Watch: _aio.UnaryStreamMultiCallable[_health_pb2.HealthCheckRequest, _health_pb2.HealthCheckResponse]  # type: ignore[assignment]
 
-class HealthAsyncStub:
-    Check: grpc.aio.UnaryUnaryMultiCallable[
-        paramserver.v1.standard.health_pb2.HealthCheckRequest,
-        paramserver.v1.standard.health_pb2.HealthCheckResponse,
-    ]
-
-    Watch: grpc.aio.UnaryStreamMultiCallable[
-        paramserver.v1.standard.health_pb2.HealthCheckRequest,
-        paramserver.v1.standard.health_pb2.HealthCheckResponse,
-    ]
-
-class HealthServicer(metaclass=abc.ABCMeta):
-    @abc.abstractmethod
+class HealthServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
     def Check(
         self,
-        request: paramserver.v1.standard.health_pb2.HealthCheckRequest,
+        request: _health_pb2.HealthCheckRequest,
         context: _ServicerContext,
-    ) -> typing.Union[paramserver.v1.standard.health_pb2.HealthCheckResponse, collections.abc.Awaitable[paramserver.v1.standard.health_pb2.HealthCheckResponse]]: ...
+    ) -> _typing.Union[_health_pb2.HealthCheckResponse, _abc.Awaitable[_health_pb2.HealthCheckResponse]]: ...
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Watch(
         self,
-        request: paramserver.v1.standard.health_pb2.HealthCheckRequest,
+        request: _health_pb2.HealthCheckRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[paramserver.v1.standard.health_pb2.HealthCheckResponse], collections.abc.AsyncIterator[paramserver.v1.standard.health_pb2.HealthCheckResponse]]: ...
+    ) -> _typing.Union[_abc.Iterator[_health_pb2.HealthCheckResponse], _abc.AsyncIterator[_health_pb2.HealthCheckResponse]]: ...
 
-def add_HealthServicer_to_server(servicer: HealthServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_HealthServicer_to_server(servicer: HealthServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -5,183 +5,221 @@ gRPC's server reflection, from grpc/reflection/v1/reflection.proto (Copyright Th
 Only our servers use this copy. In a client, use the stubs that come with your gRPC library.
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import typing
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+import builtins as _builtins
+import sys
+import typing as _typing
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
+else:
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-@typing.final
-class ServerReflectionRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
-    HOST_FIELD_NUMBER: builtins.int
-    FILE_BY_FILENAME_FIELD_NUMBER: builtins.int
-    FILE_CONTAINING_SYMBOL_FIELD_NUMBER: builtins.int
-    FILE_CONTAINING_EXTENSION_FIELD_NUMBER: builtins.int
-    ALL_EXTENSION_NUMBERS_OF_TYPE_FIELD_NUMBER: builtins.int
-    LIST_SERVICES_FIELD_NUMBER: builtins.int
-    host: builtins.str
-    file_by_filename: builtins.str
-    file_containing_symbol: builtins.str
-    all_extension_numbers_of_type: builtins.str
-    list_services: builtins.str
-    @property
-    def file_containing_extension(self) -> global___ExtensionRequest: ...
+@_typing.final
+class ServerReflectionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HOST_FIELD_NUMBER: _builtins.int
+    FILE_BY_FILENAME_FIELD_NUMBER: _builtins.int
+    FILE_CONTAINING_SYMBOL_FIELD_NUMBER: _builtins.int
+    FILE_CONTAINING_EXTENSION_FIELD_NUMBER: _builtins.int
+    ALL_EXTENSION_NUMBERS_OF_TYPE_FIELD_NUMBER: _builtins.int
+    LIST_SERVICES_FIELD_NUMBER: _builtins.int
+    host: _builtins.str
+    file_by_filename: _builtins.str
+    file_containing_symbol: _builtins.str
+    all_extension_numbers_of_type: _builtins.str
+    list_services: _builtins.str
+    @_builtins.property
+    def file_containing_extension(self) -> Global___ExtensionRequest: ...
     def __init__(
         self,
         *,
-        host: builtins.str = ...,
-        file_by_filename: builtins.str = ...,
-        file_containing_symbol: builtins.str = ...,
-        file_containing_extension: global___ExtensionRequest | None = ...,
-        all_extension_numbers_of_type: builtins.str = ...,
-        list_services: builtins.str = ...,
+        host: _builtins.str = ...,
+        file_by_filename: _builtins.str = ...,
+        file_containing_symbol: _builtins.str = ...,
+        file_containing_extension: Global___ExtensionRequest | None = ...,
+        all_extension_numbers_of_type: _builtins.str = ...,
+        list_services: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["all_extension_numbers_of_type", b"all_extension_numbers_of_type", "file_by_filename", b"file_by_filename", "file_containing_extension", b"file_containing_extension", "file_containing_symbol", b"file_containing_symbol", "list_services", b"list_services", "message_request", b"message_request"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["all_extension_numbers_of_type", b"all_extension_numbers_of_type", "file_by_filename", b"file_by_filename", "file_containing_extension", b"file_containing_extension", "file_containing_symbol", b"file_containing_symbol", "host", b"host", "list_services", b"list_services", "message_request", b"message_request"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["message_request", b"message_request"]) -> typing.Literal["file_by_filename", "file_containing_symbol", "file_containing_extension", "all_extension_numbers_of_type", "list_services"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["all_extension_numbers_of_type", b"all_extension_numbers_of_type", "file_by_filename", b"file_by_filename", "file_containing_extension", b"file_containing_extension", "file_containing_symbol", b"file_containing_symbol", "list_services", b"list_services", "message_request", b"message_request"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_extension_numbers_of_type", b"all_extension_numbers_of_type", "file_by_filename", b"file_by_filename", "file_containing_extension", b"file_containing_extension", "file_containing_symbol", b"file_containing_symbol", "host", b"host", "list_services", b"list_services", "message_request", b"message_request"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_message_request: _TypeAlias = _typing.Literal["file_by_filename", "file_containing_symbol", "file_containing_extension", "all_extension_numbers_of_type", "list_services"]  # noqa: Y015
+    _WhichOneofArgType_message_request: _TypeAlias = _typing.Literal["message_request", b"message_request"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_message_request) -> _WhichOneofReturnType_message_request | None: ...
 
-global___ServerReflectionRequest = ServerReflectionRequest
+Global___ServerReflectionRequest: _TypeAlias = ServerReflectionRequest  # noqa: Y015
 
-@typing.final
-class ExtensionRequest(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExtensionRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CONTAINING_TYPE_FIELD_NUMBER: builtins.int
-    EXTENSION_NUMBER_FIELD_NUMBER: builtins.int
-    containing_type: builtins.str
-    extension_number: builtins.int
+    CONTAINING_TYPE_FIELD_NUMBER: _builtins.int
+    EXTENSION_NUMBER_FIELD_NUMBER: _builtins.int
+    containing_type: _builtins.str
+    extension_number: _builtins.int
     def __init__(
         self,
         *,
-        containing_type: builtins.str = ...,
-        extension_number: builtins.int = ...,
+        containing_type: _builtins.str = ...,
+        extension_number: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["containing_type", b"containing_type", "extension_number", b"extension_number"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["containing_type", b"containing_type", "extension_number", b"extension_number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ExtensionRequest = ExtensionRequest
+Global___ExtensionRequest: _TypeAlias = ExtensionRequest  # noqa: Y015
 
-@typing.final
-class ServerReflectionResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ServerReflectionResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VALID_HOST_FIELD_NUMBER: builtins.int
-    ORIGINAL_REQUEST_FIELD_NUMBER: builtins.int
-    FILE_DESCRIPTOR_RESPONSE_FIELD_NUMBER: builtins.int
-    ALL_EXTENSION_NUMBERS_RESPONSE_FIELD_NUMBER: builtins.int
-    LIST_SERVICES_RESPONSE_FIELD_NUMBER: builtins.int
-    ERROR_RESPONSE_FIELD_NUMBER: builtins.int
-    valid_host: builtins.str
-    @property
-    def original_request(self) -> global___ServerReflectionRequest: ...
-    @property
-    def file_descriptor_response(self) -> global___FileDescriptorResponse: ...
-    @property
-    def all_extension_numbers_response(self) -> global___ExtensionNumberResponse: ...
-    @property
-    def list_services_response(self) -> global___ListServiceResponse: ...
-    @property
-    def error_response(self) -> global___ErrorResponse: ...
+    VALID_HOST_FIELD_NUMBER: _builtins.int
+    ORIGINAL_REQUEST_FIELD_NUMBER: _builtins.int
+    FILE_DESCRIPTOR_RESPONSE_FIELD_NUMBER: _builtins.int
+    ALL_EXTENSION_NUMBERS_RESPONSE_FIELD_NUMBER: _builtins.int
+    LIST_SERVICES_RESPONSE_FIELD_NUMBER: _builtins.int
+    ERROR_RESPONSE_FIELD_NUMBER: _builtins.int
+    valid_host: _builtins.str
+    @_builtins.property
+    def original_request(self) -> Global___ServerReflectionRequest: ...
+    @_builtins.property
+    def file_descriptor_response(self) -> Global___FileDescriptorResponse: ...
+    @_builtins.property
+    def all_extension_numbers_response(self) -> Global___ExtensionNumberResponse: ...
+    @_builtins.property
+    def list_services_response(self) -> Global___ListServiceResponse: ...
+    @_builtins.property
+    def error_response(self) -> Global___ErrorResponse: ...
     def __init__(
         self,
         *,
-        valid_host: builtins.str = ...,
-        original_request: global___ServerReflectionRequest | None = ...,
-        file_descriptor_response: global___FileDescriptorResponse | None = ...,
-        all_extension_numbers_response: global___ExtensionNumberResponse | None = ...,
-        list_services_response: global___ListServiceResponse | None = ...,
-        error_response: global___ErrorResponse | None = ...,
+        valid_host: _builtins.str = ...,
+        original_request: Global___ServerReflectionRequest | None = ...,
+        file_descriptor_response: Global___FileDescriptorResponse | None = ...,
+        all_extension_numbers_response: Global___ExtensionNumberResponse | None = ...,
+        list_services_response: Global___ListServiceResponse | None = ...,
+        error_response: Global___ErrorResponse | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["all_extension_numbers_response", b"all_extension_numbers_response", "error_response", b"error_response", "file_descriptor_response", b"file_descriptor_response", "list_services_response", b"list_services_response", "message_response", b"message_response", "original_request", b"original_request"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["all_extension_numbers_response", b"all_extension_numbers_response", "error_response", b"error_response", "file_descriptor_response", b"file_descriptor_response", "list_services_response", b"list_services_response", "message_response", b"message_response", "original_request", b"original_request", "valid_host", b"valid_host"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["message_response", b"message_response"]) -> typing.Literal["file_descriptor_response", "all_extension_numbers_response", "list_services_response", "error_response"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["all_extension_numbers_response", b"all_extension_numbers_response", "error_response", b"error_response", "file_descriptor_response", b"file_descriptor_response", "list_services_response", b"list_services_response", "message_response", b"message_response", "original_request", b"original_request"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_extension_numbers_response", b"all_extension_numbers_response", "error_response", b"error_response", "file_descriptor_response", b"file_descriptor_response", "list_services_response", b"list_services_response", "message_response", b"message_response", "original_request", b"original_request", "valid_host", b"valid_host"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_message_response: _TypeAlias = _typing.Literal["file_descriptor_response", "all_extension_numbers_response", "list_services_response", "error_response"]  # noqa: Y015
+    _WhichOneofArgType_message_response: _TypeAlias = _typing.Literal["message_response", b"message_response"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_message_response) -> _WhichOneofReturnType_message_response | None: ...
 
-global___ServerReflectionResponse = ServerReflectionResponse
+Global___ServerReflectionResponse: _TypeAlias = ServerReflectionResponse  # noqa: Y015
 
-@typing.final
-class FileDescriptorResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class FileDescriptorResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FILE_DESCRIPTOR_PROTO_FIELD_NUMBER: builtins.int
-    @property
-    def file_descriptor_proto(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bytes]: ...
+    FILE_DESCRIPTOR_PROTO_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def file_descriptor_proto(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
         self,
         *,
-        file_descriptor_proto: collections.abc.Iterable[builtins.bytes] | None = ...,
+        file_descriptor_proto: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["file_descriptor_proto", b"file_descriptor_proto"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_descriptor_proto", b"file_descriptor_proto"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___FileDescriptorResponse = FileDescriptorResponse
+Global___FileDescriptorResponse: _TypeAlias = FileDescriptorResponse  # noqa: Y015
 
-@typing.final
-class ExtensionNumberResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ExtensionNumberResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    BASE_TYPE_NAME_FIELD_NUMBER: builtins.int
-    EXTENSION_NUMBER_FIELD_NUMBER: builtins.int
-    base_type_name: builtins.str
-    @property
-    def extension_number(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]: ...
+    BASE_TYPE_NAME_FIELD_NUMBER: _builtins.int
+    EXTENSION_NUMBER_FIELD_NUMBER: _builtins.int
+    base_type_name: _builtins.str
+    @_builtins.property
+    def extension_number(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
-        base_type_name: builtins.str = ...,
-        extension_number: collections.abc.Iterable[builtins.int] | None = ...,
+        base_type_name: _builtins.str = ...,
+        extension_number: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["base_type_name", b"base_type_name", "extension_number", b"extension_number"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["base_type_name", b"base_type_name", "extension_number", b"extension_number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ExtensionNumberResponse = ExtensionNumberResponse
+Global___ExtensionNumberResponse: _TypeAlias = ExtensionNumberResponse  # noqa: Y015
 
-@typing.final
-class ListServiceResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ListServiceResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SERVICE_FIELD_NUMBER: builtins.int
-    @property
-    def service(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ServiceResponse]: ...
+    SERVICE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def service(self) -> _containers.RepeatedCompositeFieldContainer[Global___ServiceResponse]: ...
     def __init__(
         self,
         *,
-        service: collections.abc.Iterable[global___ServiceResponse] | None = ...,
+        service: _abc.Iterable[Global___ServiceResponse] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["service", b"service"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["service", b"service"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ListServiceResponse = ListServiceResponse
+Global___ListServiceResponse: _TypeAlias = ListServiceResponse  # noqa: Y015
 
-@typing.final
-class ServiceResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ServiceResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ServiceResponse = ServiceResponse
+Global___ServiceResponse: _TypeAlias = ServiceResponse  # noqa: Y015
 
-@typing.final
-class ErrorResponse(google.protobuf.message.Message):
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+@_typing.final
+class ErrorResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ERROR_CODE_FIELD_NUMBER: builtins.int
-    ERROR_MESSAGE_FIELD_NUMBER: builtins.int
-    error_code: builtins.int
-    error_message: builtins.str
+    ERROR_CODE_FIELD_NUMBER: _builtins.int
+    ERROR_MESSAGE_FIELD_NUMBER: _builtins.int
+    error_code: _builtins.int
+    error_message: _builtins.str
     def __init__(
         self,
         *,
-        error_code: builtins.int = ...,
-        error_message: builtins.str = ...,
+        error_code: _builtins.int = ...,
+        error_message: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["error_code", b"error_code", "error_message", b"error_message"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error_code", b"error_code", "error_message", b"error_message"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ErrorResponse = ErrorResponse
+Global___ErrorResponse: _TypeAlias = ErrorResponse  # noqa: Y015

@@ -5,39 +5,47 @@ gRPC's server reflection, from grpc/reflection/v1/reflection.proto (Copyright Th
 Only our servers use this copy. In a client, use the stubs that come with your gRPC library.
 """
 
-import abc
-import collections.abc
-import grpc
-import grpc.aio
-import paramserver.v1.standard.reflection_pb2
-import typing
+from collections import abc as _abc
+from grpc import aio as _aio
+from paramserver.v1.standard import reflection_pb2 as _reflection_pb2
+import abc as _abc_1
+import grpc as _grpc
+import sys
+import typing as _typing
 
-_T = typing.TypeVar("_T")
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
+else:
+    from typing_extensions import Self as _Self
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+_T = _typing.TypeVar("_T")
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
 
+GRPC_GENERATED_VERSION: str
+GRPC_VERSION: str
+
 class ServerReflectionStub:
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    ServerReflectionInfo: grpc.StreamStreamMultiCallable[
-        paramserver.v1.standard.reflection_pb2.ServerReflectionRequest,
-        paramserver.v1.standard.reflection_pb2.ServerReflectionResponse,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> ServerReflectionAsyncStub: ...
+    ServerReflectionInfo: _grpc.StreamStreamMultiCallable[_reflection_pb2.ServerReflectionRequest, _reflection_pb2.ServerReflectionResponse]
 
-class ServerReflectionAsyncStub:
-    ServerReflectionInfo: grpc.aio.StreamStreamMultiCallable[
-        paramserver.v1.standard.reflection_pb2.ServerReflectionRequest,
-        paramserver.v1.standard.reflection_pb2.ServerReflectionResponse,
-    ]
+@_typing.type_check_only
+class ServerReflectionAsyncStub(ServerReflectionStub):
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    ServerReflectionInfo: _aio.StreamStreamMultiCallable[_reflection_pb2.ServerReflectionRequest, _reflection_pb2.ServerReflectionResponse]  # type: ignore[assignment]
 
-class ServerReflectionServicer(metaclass=abc.ABCMeta):
-    @abc.abstractmethod
+class ServerReflectionServicer(metaclass=_abc_1.ABCMeta):
+    @_abc_1.abstractmethod
     def ServerReflectionInfo(
         self,
-        request_iterator: _MaybeAsyncIterator[paramserver.v1.standard.reflection_pb2.ServerReflectionRequest],
+        request_iterator: _MaybeAsyncIterator[_reflection_pb2.ServerReflectionRequest],
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[paramserver.v1.standard.reflection_pb2.ServerReflectionResponse], collections.abc.AsyncIterator[paramserver.v1.standard.reflection_pb2.ServerReflectionResponse]]: ...
+    ) -> _typing.Union[_abc.Iterator[_reflection_pb2.ServerReflectionResponse], _abc.AsyncIterator[_reflection_pb2.ServerReflectionResponse]]: ...
 
-def add_ServerReflectionServicer_to_server(servicer: ServerReflectionServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_ServerReflectionServicer_to_server(servicer: ServerReflectionServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
