@@ -182,7 +182,7 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> "Any":
+def __getattr__(name: str) -> Any:
     # Names are imported on first use, because servers import this package too and do not need the worker code.
     home = _HOMES.get(name)
     if home is None:

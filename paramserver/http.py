@@ -198,7 +198,7 @@ class HttpServer:
                 wait_s = IDLE_S
             writer.close()
             await writer.wait_closed()
-        except (TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.CancelledError):
+        except TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.CancelledError:
             pass  # The client disconnected or timed out, or the server is closing.
         finally:
             with contextlib.suppress(OSError):

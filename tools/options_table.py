@@ -61,7 +61,7 @@ def accepts(client: paramserver.Client, name: str, mode: str, option: Option) ->
                 model.join()
             if option.call is not None:
                 option.call(model)
-    except (InvalidArgument, FailedPrecondition):
+    except InvalidArgument, FailedPrecondition:
         return False
     return True
 

@@ -11,7 +11,6 @@ import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TypeVar
 
 from paramserver.common import stop_notes
 from paramserver.errors import InvalidArgument
@@ -40,10 +39,8 @@ RANKS = ("PARAMSERVER_RANKS", "WORLD_SIZE")
 LOCAL_RANK = "LOCAL_RANK"
 """The index of this process on its machine. The name comes from torchrun, and scripts use it to choose a GPU."""
 
-Place = TypeVar("Place")
 
-
-def from_environment(
+def from_environment[Place](
     servers: str | Sequence[str] | None, session_file: Place, environment: Mapping[str, str] = os.environ
 ) -> tuple[str | Sequence[str], Place | str]:
     """Return the servers and the session file to use, or raise InvalidArgument.

@@ -19,9 +19,10 @@ from paramserver.numerics.tables.keys import Hashes
 from paramserver.worker.cluster.catalogue import Catalogue, Description
 from paramserver.worker.cluster.discovery import Cluster, WatchStreams
 from paramserver.worker.cluster.routing import Routes
+from paramserver.worker.pull.destination import Target
 from paramserver.worker.pull.newest import NewestPuller
 from paramserver.worker.pull.puller import PulledBlock, Puller, PullTarget
-from paramserver.worker.pull.recent import Arrived, mark, pull_recent
+from paramserver.worker.pull.recent import mark, pull_recent
 from paramserver.worker.pull.replicas import ReplicaChooser
 from paramserver.worker.tables.lookup import LookupResult
 from paramserver.worker.tables.prepared_lookups import PreparedRowReader
@@ -91,7 +92,7 @@ class Reader:
 
     # --- for a handle without a rank
 
-    async def pull(
+    async def pull[Arrived: Target](
         self,
         tensors: Arrived,
         *,
@@ -125,7 +126,9 @@ class Reader:
             return await self._pull_newest(tensors, want, blocks)
         return await self.pull_recent(tensors, want, blocks)
 
-    async def _pull_newest(self, tensors: Arrived, want: PullTarget, blocks: Collection[int] | None) -> Arrived | None:
+    async def _pull_newest[Arrived: Target](
+        self, tensors: Arrived, want: PullTarget, blocks: Collection[int] | None
+    ) -> Arrived | None:
         least = max(self.seen, self._seen_in_part)
         got = await self._newest.pull(tensors.flat, least, want.consistency, want.newer_than, blocks)
         if got is None:
@@ -157,11 +160,15 @@ class Reader:
                 "omit version=, or pass min_version=",
             )
 
-    async def pull_version(self, tensors: Arrived, version: int, blocks: Collection[int] | None) -> Arrived:
+    async def pull_version[Arrived: Target](
+        self, tensors: Arrived, version: int, blocks: Collection[int] | None
+    ) -> Arrived:
         self.check_version(version)
         return mark(tensors, await self.puller.pull(PullTarget(version), tensors.flat, blocks))
 
-    async def pull_recent(self, tensors: Arrived, want: PullTarget, blocks: Collection[int] | None) -> Arrived | None:
+    async def pull_recent[Arrived: Target](
+        self, tensors: Arrived, want: PullTarget, blocks: Collection[int] | None
+    ) -> Arrived | None:
         """Pull blocks of a synchronous model that satisfy `want`. Return None if none is above `want.newer_than`."""
         want = replace(want, min_version=max(want.min_version, self.seen))
         found = await pull_recent(self.puller, want, tensors, blocks)
@@ -170,7 +177,7 @@ class Reader:
         self._seen_in_part = max(self._seen_in_part, *found.versions)
         return self._returned(found)
 
-    async def pull_current(
+    async def pull_current[Arrived: Target](
         self, tensors: Arrived, want: PullTarget, blocks: Collection[int] | None
     ) -> dict[int, PulledBlock] | None:
         """Pull the current state of each block of an asynchronous model, and return the metadata of the blocks.
@@ -196,7 +203,7 @@ class Reader:
         if all(map(got.__contains__, range(self.layout.blocks or self.model.parts))):
             self.seen = max(self.seen, min(got.values()).version)
 
-    def _returned(self, found: Arrived) -> Arrived:
+    def _returned[Arrived: Target](self, found: Arrived) -> Arrived:
         if found.confirmed:
             self.puller.floors.note_result(asyncio.get_running_loop().time())
         else:

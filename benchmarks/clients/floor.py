@@ -93,7 +93,7 @@ def _lead(listener: socket.socket, log: _Log, followers: list[Connection]) -> No
                 continue
             try:
                 request = link.recv_bytes()
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 selector.unregister(link)
                 continue
             if request[0] in (DENSE, PUSH):

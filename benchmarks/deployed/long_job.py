@@ -46,7 +46,9 @@ def peaks(job: Job, until_s: float) -> dict[str, int]:
                 (usage.resident_bytes(pid) / 1e6, usage.descriptors(pid), (space.log + space.snapshots) / 1e6)
             )
         if time.monotonic() >= until_s:
-            return dict(zip(("memory_mb", "files", "disk_mb"), map(round, map(max, *samples)), strict=True))
+            return dict(
+                zip(("memory_mb", "files", "disk_mb"), map(round, map(max, *samples, strict=False)), strict=True)
+            )
         time.sleep(SAMPLE_S)
 
 

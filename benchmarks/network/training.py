@@ -73,7 +73,7 @@ def measure(setting: Setting, compute: float, *names: str) -> list[Row]:
             trainers.call("ours", name, name == LOCAL)
             row = {"training": name, **common, "transfers": trainers.timed(STEPS)}
             samples = trainers.call("finish")
-            close = all(map(partial(math.isclose, abs_tol=1e-5), samples[0], expected))
+            close = all(map(partial(math.isclose, abs_tol=1e-5), samples[0], expected, strict=False))
             exact = close and all(sample == samples[0] for sample in samples)
             rows.append(row | {"elections": trainers.terms() - terms, "exact": exact})
         return rows

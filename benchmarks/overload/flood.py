@@ -73,7 +73,7 @@ class Network(GrpcNetwork):
     def push(self, address: str, method: PushMethod) -> PushCall:
         return _Stream(super().push(address, method), self._seen, self._client, address)
 
-    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
+    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame]:
         operation = f"pull {request.group}"
         self._seen.attempt(self._client, address, operation)
         try:

@@ -79,7 +79,7 @@ class Fleet:
         hosts = [machine.host for machine in before.values()]
         self._taken.difference_update(hosts)
         free = sorted(set(range(self._pool)) - self._taken)
-        while any(map(int.__eq__, hosts, drawn := self._random.sample(free, len(hosts)))):
+        while any(map(int.__eq__, hosts, drawn := self._random.sample(free, len(hosts)), strict=False)):
             pass
         moves = zip(before.items(), drawn, strict=True)
         self._start({place: self._machine(one.data_dir.name, host, one.zone) for (place, one), host in moves})

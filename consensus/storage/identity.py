@@ -20,7 +20,7 @@ import threading
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import field
 from functools import wraps
-from typing import Any, Concatenate, ParamSpec
+from typing import Any, Concatenate
 
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.dataclass import dataclass
@@ -42,7 +42,6 @@ UUID_BYTES = 16
 FILE_BYTES_MAX = 1 << 20
 RUNS_MAX = 256
 _FILE = "identity"
-Of = ParamSpec("Of")
 RESTORE = "restore the file, or move the directory aside, restart this node and replace it (paramserver node replace)"
 
 
@@ -58,7 +57,9 @@ class ClusterListing:
     addresses: Mapping[NodeId, str] = field(default_factory=dict)
 
 
-def _alone(change: Callable[Concatenate[NodeIdentity, Of], None]) -> Callable[Concatenate[NodeIdentity, Of], None]:
+def _alone[**Of](
+    change: Callable[Concatenate[NodeIdentity, Of], None],
+) -> Callable[Concatenate[NodeIdentity, Of], None]:
     """Decorate a method so that it holds the identity's lock.
 
     The lock is needed because all changes write the same file. Also, a method returns early if it finds its change

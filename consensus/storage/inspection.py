@@ -286,6 +286,6 @@ def recorded_snapshots(filesystem: FileSystem, directory: str) -> dict[GroupId, 
     """Return the snapshot that the log records for each group. The result is empty if the log is unreadable."""
     try:
         found = read_log(filesystem, directory, None)
-    except (StorageError, StorageFailed):
+    except StorageError, StorageFailed:
         return {}
     return {number: group.snapshot for number, group in found.groups.items() if group.snapshot is not None}

@@ -12,12 +12,10 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 from paramserver.consensus.descriptors import is_shortage
 from paramserver.consensus.storage.interface import File, FileSystem
 
-T = TypeVar("T")
 PAUSE_S = 0.02
 
 
@@ -65,7 +63,7 @@ def patient(filesystem: FileSystem) -> FileSystem:
     return filesystem if isinstance(filesystem, PatientFileSystem) else PatientFileSystem(filesystem)
 
 
-def _waiting(call: Callable[[], T]) -> T:
+def _waiting[T](call: Callable[[], T]) -> T:
     while True:
         try:
             return call()

@@ -56,7 +56,7 @@ class ListeningSocket:
     def _accept(self, loop: asyncio.AbstractEventLoop) -> None:
         try:
             connection, (host, *_) = RESERVE.open(self._socket.accept) if self._reserved else self._socket.accept()
-        except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+        except BlockingIOError, InterruptedError, ConnectionAbortedError:
             return
         except OSError as error:
             self._failed()

@@ -156,7 +156,7 @@ class PeerLink:
                 # The peer is unreachable, or authentication failed.
                 self._introductions.handle_silence(self.node)
                 await self._security.report(self._dial.get(self.at, self.at))
-            except (asyncio.InvalidStateError, grpc.aio.UsageError, OSError, BadFrame):
+            except asyncio.InvalidStateError, grpc.aio.UsageError, OSError, BadFrame:
                 pass  # The peer disconnected or rejected this node. The link's state and the log already show this.
             except Exception as error:
                 # The peer sent invalid bytes, or its UUID could not be stored. Keep retrying, because the link would

@@ -36,7 +36,8 @@ SIZES = {"actor": (STATE, HIDDEN, HIDDEN, 2), "critic": (STATE + 2 * AGENTS, HID
 
 
 def initial(seed: int) -> dict[str, np.ndarray]:
-    rng, weights = np.random.default_rng(seed), {}
+    rng = np.random.default_rng(seed)
+    weights: dict[str, np.ndarray] = {}
     for net, sizes in ((f"{kind}{agent}", SIZES[kind]) for kind in SIZES for agent in range(AGENTS)):
         for layer, shape in enumerate(pairwise(sizes)):
             weights[f"{net}.w{layer}"] = rng.normal(0, shape[0] ** -0.5, shape).astype(np.float32)

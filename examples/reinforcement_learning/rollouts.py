@@ -120,7 +120,7 @@ class Rollouts:
                     continue
                 try:
                     batch = ready.recv()
-                except (EOFError, OSError):  # The process died unexpectedly, so replace it.
+                except EOFError, OSError:  # The process died unexpectedly, so replace it.
                     self.running.pop(ready)
                     self.add()
                 else:

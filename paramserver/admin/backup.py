@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from paramserver.admin import status
 from paramserver.admin.backup_checks import RUN_FILE, is_run_file, lock_token_floor, read_model, read_version
@@ -83,8 +83,6 @@ from paramserver.worker.publish.runs.store import BlockingCalls
 from paramserver.worker.publish.subscriber import Subscriber
 from paramserver.worker.tables.edits import RowEditor
 from paramserver.worker.transport.retry import Backoff, BackoffOptions
-
-T = TypeVar("T")
 
 LEADER_S = 30.0
 """How long a group may have no leader before the command fails. An election takes less, even on busy machines."""
@@ -156,7 +154,7 @@ def _led(admin: Admin) -> ClusterView:
         admin.clock.sleep(POLL_S)
 
 
-def _patiently(admin: Admin, name: str, work: Callable[[], T], report: BackupProgress) -> T:
+def _patiently[T](admin: Admin, name: str, work: Callable[[], T], report: BackupProgress) -> T:
     """Call `work` and return its result, retrying while the model is busy.
 
     Another client may be saving, loading or deleting the model. An earlier command that was killed may also still have
@@ -433,7 +431,7 @@ def _versions(
             try:
                 with report.progress(f"{name} version {one.version}"):
                     data = client._calls.result(reader._start(read(one), timeout_s))
-            except (Gone, NotFound):
+            except Gone, NotFound:
                 if cut.holds(one):
                     raise
                 continue

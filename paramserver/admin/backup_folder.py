@@ -24,14 +24,13 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, field, fields, replace
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from paramserver.common.atomic_files import NEW, sync, write_atomically
 from paramserver.common.listing import listed
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.wire.block_runs import Runs
 
-T = TypeVar("T")
 Progress: TypeAlias = Callable[[int, int], None]
 """A callback that receives the bytes processed so far and the total bytes."""
 
@@ -362,7 +361,7 @@ def _read(path: Path) -> Manifest:
         said = json.loads(path.read_bytes())
     except OSError as error:
         raise Damaged(f"{shown} could not be read: {error.strerror or error}") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise damaged from None
     if not isinstance(said, dict) or said.get("kind") != KIND:
         raise WrongFolder(f"{shown} does not belong to a paramserver backup", _NAME_BACKUP)
@@ -375,7 +374,7 @@ def _read(path: Path) -> Manifest:
         raise damaged
     try:
         return _made(Manifest, said["backup"])
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         raise damaged from None
 
 
@@ -405,7 +404,7 @@ _INNER: dict[str, Callable[..., Any]] = {
 """The type of the elements of each list in the manifest, by its key."""
 
 
-def _made(kind: Callable[..., T], said: dict[str, Any]) -> T:
+def _made[T](kind: Callable[..., T], said: dict[str, Any]) -> T:
     """Build the dataclass `kind` from parsed JSON, ignoring keys that a later release added.
 
     Raises `TypeError` or `ValueError`.

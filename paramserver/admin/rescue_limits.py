@@ -100,7 +100,7 @@ class CommonMoment:
         if incomplete.max() > 1:  # A rank has at most one (Y2 half-a-push).
             return True
         # In a log, the complete push at the end has overtaken them. A snapshot does not record the order of pushes.
-        return not self._kept[group] and incomplete[~self._fenced].sum() > 1
+        return not self._kept[group] and int(incomplete[~self._fenced].sum()) > 1
 
     def _last_change(self, group: int) -> Push | Edit | None:
         if self._kept[group]:

@@ -64,7 +64,7 @@ def drop(stream: TextIO) -> None:
     """Redirect a stream to /dev/null, so that Python reports no error when it flushes the stream at exit."""
     try:
         number = stream.fileno()
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return  # the stream has no descriptor, for example because a test captures it
     null = os.open(os.devnull, os.O_WRONLY)
     os.dup2(null, number)

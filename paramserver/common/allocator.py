@@ -99,7 +99,7 @@ def give_back_free_memory(environment: Mapping[str, str] | None = None) -> None:
         libc = ctypes.CDLL(None)
         libc.malloc_trim(0)
         lengthen_heap(libc, partial(libc.mallopt, _M_TOP_PAD), _TOP_PAD)
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return
 
 
@@ -112,7 +112,7 @@ def keep_memory(environment: Mapping[str, str] | None = None) -> str:
     try:
         libc = ctypes.CDLL(None)
         mallopt = libc.mallopt
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return "malloc: unchanged (no glibc)"
     mallopt.argtypes, mallopt.restype = (ctypes.c_int, ctypes.c_int), ctypes.c_int
     # Older versions of glibc accept a threshold of at most 32 MiB, which is half of an arena's heap.

@@ -253,7 +253,7 @@ class Refusal(WireError):
         try:
             parsed.ParseFromString(detail or b"")
             reason = Reason(parsed.reason)
-        except (DecodeError, ValueError):
+        except DecodeError, ValueError:
             bare = cls(_reason_of(code, message), message, code=code)
             bare.has_detail = False
             return bare

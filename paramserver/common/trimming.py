@@ -95,7 +95,7 @@ def keep_protobuf_from_trimming() -> bool:
         from google._upb import _message
 
         return _redirect(str(Path(_message.__file__).resolve()))
-    except (ImportError, OSError, ValueError, KeyError, AttributeError, struct.error):
+    except ImportError, OSError, ValueError, KeyError, AttributeError, struct.error:
         return False  # Leave an unknown runtime or build of protobuf unchanged.
 
 

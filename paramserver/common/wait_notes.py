@@ -27,7 +27,7 @@ def read(session_file: Path) -> tuple[list[int], int]:
     try:
         version = _path(session_file).stat().st_mtime_ns
         return [int(rank) for rank in json.loads(_path(session_file).read_text())], version
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return [], 0
 
 

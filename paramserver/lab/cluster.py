@@ -471,7 +471,7 @@ class Cluster:
 PARAMSERVER = (sys.executable, "-m", "paramserver")
 
 
-def wait_for(condition: Callable[[], T | None], what: str, timeout_s: float, poll_s: float = POLL_S) -> T:
+def wait_for[T](condition: Callable[[], T | None], what: str, timeout_s: float, poll_s: float = POLL_S) -> T:
     """Poll `condition` until it returns a value other than None or False, and return that value.
 
     Raises DeadlinePassed, with `what` in its message. If `condition` takes long to evaluate, it is polled less often,

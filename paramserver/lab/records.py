@@ -125,7 +125,7 @@ def parse(data: bytes) -> Iterator[Event]:
     for line in data.splitlines():
         try:
             event = _event(json.loads(line))
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             continue  # The writer was killed in the middle of this line.
         if event is not None:
             yield event

@@ -17,7 +17,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import groupby, pairwise
-from typing import TypeVar
 
 import numpy as np
 
@@ -29,8 +28,6 @@ from paramserver.numerics.codecs import floats, sliced
 from paramserver.numerics.norms import NO_NORM, clip_divisor, is_norm
 from paramserver.numerics.optimizers.interface import OptimizerSpec, Update
 from paramserver.numerics.optimizers.sgd import Sgd
-
-T = TypeVar("T")
 
 NORM_MARK = -1.0
 """Announces a norm in the scalars of a model without parameter groups. An optimizer's scalars are never negative."""
@@ -181,7 +178,7 @@ def absent_spans(layout: Layout, block: int, absent: int) -> list[slice]:
     return [slice(*span) for index, span in enumerate(pairwise(edges)) if absent >> index & 1]
 
 
-def _without_absent(by_tensor: Sequence[T], absent: int) -> list[T | None]:
+def _without_absent[T](by_tensor: Sequence[T], absent: int) -> list[T | None]:
     return [None if absent >> index & 1 else one for index, one in enumerate(by_tensor)]
 
 

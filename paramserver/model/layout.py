@@ -230,7 +230,7 @@ class _TensorIndex:
         plain = len(tensors) == len(found) and set(map(type, found)) == {np.ndarray}
         # Compare the shapes one at a time. This avoids a list of all shapes, which would trigger the garbage collector
         # in every step.
-        if not plain or not all(map(eq, map(_SHAPE, found), self._shapes)):
+        if not plain or not all(map(eq, map(_SHAPE, found), self._shapes, strict=False)):
             return None
         return found if all(dtype.kind == "f" for dtype in set(map(_DTYPE, found))) else None
 

@@ -31,7 +31,7 @@ def grown(spec: ModelSpec, max_rows: Sequence[int], dropping: Collection[int] = 
     """
     if len(max_rows) != len(limits_of(spec)) or max(max_rows, default=0) > ROWS_MAX:
         raise ValueError(f"expected {len(limits_of(spec))} row limits of at most {ROWS_MAX:,}")
-    limits, tables = map(max, limits_of(spec), max_rows), []
+    limits, tables = map(max, limits_of(spec), max_rows, strict=False), []
     for position, table in enumerate(spec.tables):
         total, members = next(limits), table.members
         if table.shared:

@@ -125,7 +125,7 @@ def controlled(connection: socket.socket, allowance: int) -> socket.socket:
             return connection
         return cast(socket.socket, ControlledSocket(connection, allowance))
     # The connection has ended or is not TCP, or the kernel lacks these options.
-    except (OSError, IndexError, struct.error):
+    except OSError, IndexError, struct.error:
         return connection
 
 

@@ -45,7 +45,7 @@ def is_name(address: str) -> bool:
 def _ips(address: str) -> list[str]:
     try:
         return resolver.ips_of(_split(address)[0])
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
 
 

@@ -98,7 +98,7 @@ class SameUser:
         try:
             self._netlink.send(_REQUEST.pack(*header, family, socket.IPPROTO_TCP, _ALL_STATES, *ends, _NO_COOKIE))
             kind, state, user, inode = _RESPONSE.unpack_from(self._netlink.recv(_RESPONSE_BYTES_MAX))
-        except (OSError, struct.error):
+        except OSError, struct.error:
             return None
         return (state, user, inode) if kind == _SOCK_DIAG_BY_FAMILY else None
 

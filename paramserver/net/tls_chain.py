@@ -73,7 +73,7 @@ def missing_usages(cert: bytes) -> list[str]:
     """Return which of the extended key usages serverAuth and clientAuth the certificate lacks."""
     try:
         listed = x509.load_pem_x509_certificate(cert).extensions.get_extension_for_class(x509.ExtendedKeyUsage).value
-    except (ValueError, x509.ExtensionNotFound):
+    except ValueError, x509.ExtensionNotFound:
         return list(USAGES.values())
     return [name for usage, name in USAGES.items() if usage not in listed]
 
@@ -92,7 +92,7 @@ def _issued(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
         certificate.verify_directly_issued_by(issuer)
     except InvalidSignature:
         return False
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         # The signature's algorithm cannot be checked here. The names match, so assume that this is the issuer.
         return True
     return True
@@ -101,7 +101,7 @@ def _issued(certificate: x509.Certificate, issuer: x509.Certificate) -> bool:
 def _unsupported_key(certificate: x509.Certificate, *, of_ca: bool) -> str:
     try:
         key = certificate.public_key()
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         return "unknown"
     if isinstance(key, rsa.RSAPublicKey):
         return "" if RSA_ENCRYPTION in certificate.tbs_certificate_bytes else "RSA-PSS"

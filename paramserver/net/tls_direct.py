@@ -46,7 +46,7 @@ def _openssl(loader: type[ctypes.CDLL]) -> Any:
         for (result, *arguments), names in _SIGNATURES.items():
             for name in names:
                 getattr(library, name).restype, getattr(library, name).argtypes = result, arguments
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return None
     return library if library.OpenSSL_version_num() == ssl.OPENSSL_VERSION_NUMBER else None
 

@@ -92,7 +92,7 @@ def diagnose(address: str, ours: Certificates | None) -> Refusal | None:
             )
         try:
             ours.current().probe.wrap_socket(connection, server_hostname=ours.name_of(name)).close()
-        except (ssl.SSLEOFError, TimeoutError):
+        except ssl.SSLEOFError, TimeoutError:
             return None  # The server is overloaded or stopping.
         except ssl.SSLError as error:
             if is_plain(error):

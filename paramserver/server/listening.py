@@ -73,5 +73,5 @@ def _remote_addresses(config: NodeConfig) -> list[str]:
 def _resolve(address: str) -> list[str]:
     try:
         return [str(where[0]) for *_, where in socket.getaddrinfo(*split(address), type=socket.SOCK_STREAM)]
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []

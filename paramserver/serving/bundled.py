@@ -27,7 +27,7 @@ class Bundled:
         expected = f"expected a list of images, each {height} rows of {width} pixels from {low:g} to {high:g}"
         try:
             images = np.asarray(inputs, np.float32)
-        except (ValueError, TypeError, OverflowError):
+        except ValueError, TypeError, OverflowError:
             raise ValueError(f"{expected}; got non-numeric values or rows of different lengths") from None
         if images.ndim != 3 or images.shape[1:] != (height, width):
             raise ValueError(f"{expected}; got {' x '.join(map(str, images.shape)) or 'a number'}")

@@ -140,7 +140,7 @@ class VersionFollower:
         """Load a first version that needs no majority. Its age is unknown until a confirmed version follows."""
         try:
             weights, _ = subscriber._pull_from_any_replica()
-        except (NotFound, FailedPrecondition, InvalidArgument):
+        except NotFound, FailedPrecondition, InvalidArgument:
             return  # The name is not that of one trained model, or not yet.
         self._fresh_s, self._pull_failed = -math.inf, ""
         self._rows.use(subscriber._tables.cached_model, confirmed=False)

@@ -24,9 +24,7 @@ from dataclasses import fields, is_dataclass
 from enum import IntEnum
 from functools import cache, partial
 from types import UnionType
-from typing import Annotated, Any, NamedTuple, TypeVar, get_args, get_origin, get_type_hints
-
-T = TypeVar("T")
+from typing import Annotated, Any, NamedTuple, get_args, get_origin, get_type_hints
 
 
 class ProtoName(NamedTuple):
@@ -46,7 +44,7 @@ class _Field(NamedTuple):
     """Converts one item from protobuf. It is None if the item needs no conversion."""
 
 
-def build(kind: Callable[..., T], value: Any, /, **given: Any) -> T:
+def build[T](kind: Callable[..., T], value: Any, /, **given: Any) -> T:
     """Return a message of type `kind` with the fields in `given`, and the remaining fields of the dataclass `value`."""
     message = kind(**given)
     fill(message, value, skip=given)
@@ -68,7 +66,7 @@ def fill(message: Any, value: Any, *, skip: Container[str] = ()) -> None:
             setattr(message, proto_name, held)
 
 
-def read(kind: Callable[..., T], message: Any, /, **given: Any) -> T:
+def read[T](kind: Callable[..., T], message: Any, /, **given: Any) -> T:
     """Return the dataclass `kind` with the fields in `given`, and the remaining fields from `message`.
 
     Raises `ValueError` for an unknown enum value.

@@ -111,7 +111,7 @@ def before_and_after(record: Record) -> tuple[Progress | None, Progress | None]:
     try:
         before, after = _loads(record.value)
         return progress_in(before and _loads(before)), progress_in(after and _loads(after))
-    except (ValueError, TypeError, RecursionError):  # The servers store any bytes that a client sends.
+    except ValueError, TypeError, RecursionError:  # The servers store any bytes that a client sends.
         return None, None
 
 

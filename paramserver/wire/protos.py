@@ -10,7 +10,7 @@ import json
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache, lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 from paramserver.common.errors import Reason, invalid, refuse_problems
 from paramserver.model import history
@@ -20,8 +20,6 @@ from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import Codec
 from paramserver.v1 import paramserver_pb2 as pb
 from paramserver.wire.messages import build, read
-
-E = TypeVar("E")
 
 SPEC_BYTES_MAX = 1536 << 10
 """The maximum size of a serialized spec, enough for the names and shapes of tens of thousands of tensors."""
@@ -56,7 +54,7 @@ def check_spec_size(message: pb.ModelSpec) -> None:
         raise invalid("spec", expected, received, reason=Reason.TOO_LARGE, hint=hint)
 
 
-def enum_value(kind: Callable[[int], E], field: str, value: int) -> E:
+def enum_value[E](kind: Callable[[int], E], field: str, value: int) -> E:
     """Return the enum member for `value`, or raise a `Refusal` that names the field."""
     try:
         member: E = _members(kind)[value]

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import compress
 from operator import attrgetter
-from typing import Any, TypeVar
+from typing import Any
 
 from paramserver.common.errors import Reason, invalid
 from paramserver.numerics import gradient_codecs
@@ -171,9 +171,6 @@ class Reply:
     """Only a server or a worker of the previous release needs these three fields (`previous_release.py`)."""
     header: bytes = field(default=b"", init=False, repr=False, compare=False)
     message: bytes = field(default=b"", init=False, repr=False, compare=False)
-
-
-Frame = TypeVar("Frame", Run, Reply)
 
 
 # --- Runs
@@ -354,7 +351,7 @@ def _reply(header: Any, payload_bytes: int) -> tuple[Reply, list[int]]:
     return reply, sizes
 
 
-def _with_payloads(frame: Frame, sizes: Sequence[int], payload: memoryview) -> Frame:
+def _with_payloads[Frame: (Run, Reply)](frame: Frame, sizes: Sequence[int], payload: memoryview) -> Frame:
     start = 0
     for at, size in enumerate(sizes):
         frame.blocks[at].payload = payload[start : start + size]

@@ -85,7 +85,7 @@ class _Part(SimulatedClient):
                 while True:
                     await self.await_turn()
                     await self._step(publishing)
-            except (RankTaken, NotFound, LeaseGone):  # A call takes an expired lease again only once.
+            except RankTaken, NotFound, LeaseGone:  # A call takes an expired lease again only once.
                 counts["publishers refused"] += 1
             await publishing.close()
             await self.pause(AGAIN_MS)

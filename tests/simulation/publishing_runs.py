@@ -73,7 +73,7 @@ class _Part(SimulatedClient):
                 while True:
                     await self.await_turn()
                     await self._step(publishing)
-            except (RankTaken, NotFound, LeaseGone):  # A call takes an expired lease again only once.
+            except RankTaken, NotFound, LeaseGone:  # A call takes an expired lease again only once.
                 self.load.cluster.counts["publishers refused"] += 1
             await publishing.close()
             await self.pause(AGAIN_MS)

@@ -73,7 +73,7 @@ class Editor(SimulatedChanger):
                 try:
                     new_saver = partial(Saver, **parts, catalogue=catalogue, replicas=None)
                     await apply_change(editor, new_saver, model, revision, {}, {}, asyncio.to_thread)
-                except (FailedPrecondition, NotFound):
+                except FailedPrecondition, NotFound:
                     counts["changes failed"] += 1
                 before, model = model, await catalogue.describe("edited")
                 if model.model != before.model:

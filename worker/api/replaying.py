@@ -136,7 +136,7 @@ def _listed(rounds: Iterable[Round | Mapping[str, Any]], layout: Layout) -> Iter
             found = one if isinstance(one, Round) else _from_json(one)
             sound = bool(found.members) and all(0 <= member.weight <= WEIGHT_MAX for member in found.members)
             ends = [first + count for first, count in found.blocks or () if first >= 0 and count > 0]
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             sound = False
         if not sound:
             raise InvalidArgument(

@@ -247,7 +247,7 @@ def read_text(text: str) -> dict[str, Any]:
         raise CheckpointError(f"the metadata has {len(text)} bytes", f"expected at most {TEXT_BYTES_MAX}")
     try:
         said = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise CheckpointError(
             "the metadata is not JSON", "the file is corrupt, or was written by another program"
         ) from None

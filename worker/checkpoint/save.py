@@ -304,7 +304,7 @@ class Saver:
             await asyncio.sleep(max(pin.lease_ms, SMALLEST_LEASE_MS) / RENEWALS_A_LEASE / 1000)
             try:
                 await self._renew(model, pin)
-            except (NotFound, FailedPrecondition):
+            except NotFound, FailedPrecondition:
                 raise
             except ParameterServerError:
                 continue

@@ -63,7 +63,7 @@ async def read_with_shared_state(
                 return await _read(catalogue, saver, model, pin, progress, exact=pin.step == step)
         except PinnedTooFar:
             wanted, lead = None, 0
-        except (_Passed, Gone, NotFound):
+        except _Passed, Gone, NotFound:
             await catalogue.check_exists(model)
             wanted, lead, step = pin.step + 2 + lead, 2 * lead + 2, None
     raise FailedPrecondition(
@@ -98,7 +98,7 @@ async def _read(
             try:
                 checkpoint, state = await _at_common_step(catalogue, saver(), model, checkpoint)
                 break
-            except (_Passed, Gone):
+            except _Passed, Gone:
                 if not arrives:
                     raise
                 await asyncio.sleep(backoff.next_s())

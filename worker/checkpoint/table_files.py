@@ -312,7 +312,7 @@ def _values(name: str, cells: Any, keys: Keys) -> Flat:
         for key, cell in zip(keys, cells, strict=True):
             try:
                 rows.append(np.array(numbers(cell), FLOAT).reshape(-1))
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 cause = f"column {name!r} has {str(cell)[:40]!r} for key {key}, which is not a number or a list of them"
                 raise CheckpointError(cause, _LAYOUT) from None
             if len(rows[-1]) != len(rows[0]):

@@ -215,7 +215,7 @@ def _digests(metadata: Mapping[str, str]) -> dict[str, Any]:
         return dict(
             json.loads(metadata[TEXT])["digests"] if TEXT in metadata else json.loads(metadata.get(DIGESTS, "{}"))
         )
-    except (KeyError, RecursionError, TypeError, ValueError):
+    except KeyError, RecursionError, TypeError, ValueError:
         raise CheckpointError("the metadata cannot be read", "the file is corrupt") from None
 
 

@@ -63,5 +63,5 @@ def _changes(commit: Path) -> tuple[set[str], set[str]]:
     try:
         found = json.loads(commit.read_bytes())
         return set(found["added"]), set(found["removed"])
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise CheckpointError(f"{commit.name} is corrupt, so the valid parts are unknown", _EXPORT) from None

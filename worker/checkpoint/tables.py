@@ -202,7 +202,9 @@ async def spooled(
     except OSError as error:
         cause = f"the rows of table {spec.name!r} could not be written to {str(directory)!r}: {error.strerror or error}"
         raise CheckpointError(cause, "nothing was changed") from None
-    members = await asyncio.to_thread(lambda: tuple(map(member, spec.separate, runs))) if spec.shared else ()
+    members = (
+        await asyncio.to_thread(lambda: tuple(map(member, spec.separate, runs, strict=False))) if spec.shared else ()
+    )
     spools = {name: spool for name, spool in spools.items() if name == COUNTS or not members}
     digests = {name: spool.digest.hexdigest() for name, spool in spools.items()}
     return SavedTable(spec, updates, {name: spool.array() for name, spool in spools.items()}, digests, members)

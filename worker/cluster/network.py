@@ -55,7 +55,7 @@ class ClusterNetwork:
         self._check(address)
         return _Call(self._network.push(address, method), self, address)
 
-    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
+    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame]:
         self._check(address)
         frames = self._network.pull(address, request, timeout_s)
         try:
@@ -71,7 +71,7 @@ class ClusterNetwork:
             return None
         return await self._network.prepare_lookups(address, model)
 
-    async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
+    async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any]:
         """Yield the server's announcements.
 
         Unlike other calls, this call is also made to a foreign server. That is how the client detects that the address

@@ -20,7 +20,6 @@ import os
 import weakref
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
-from typing import TypeVar
 
 from paramserver.errors import (
     FailedPrecondition,
@@ -45,10 +44,8 @@ It then chooses randomly among the first 16 free ranks, then among the first 256
 start together would need n * n / 2 claims.
 """
 
-T = TypeVar("T")
 
-
-async def claim_free(catalogue: Catalogue, model: Description, claim: Callable[[int], Awaitable[T]]) -> T:
+async def claim_free[T](catalogue: Catalogue, model: Description, claim: Callable[[int], Awaitable[T]]) -> T:
     """Claim a free rank. Raises ResourceExhausted if there is none.
 
     A rank that has never been held is preferred, because a stalled worker may return to its own rank.
@@ -245,7 +242,7 @@ class RankLease:
                         _, view = await self._catalogue.renew(
                             self._model, rank=self.rank, lease_epoch=epoch, report=report
                         )
-                except (RankTaken, NotFound):
+                except RankTaken, NotFound:
                     raise
                 except FailedPrecondition:
                     # The lease expired while this process or the cluster was stopped. Reclaim the rank if it is free.

@@ -346,7 +346,7 @@ def _of_cluster(found: dict[str, Any], cluster: str, path: Path) -> Session:
             addresses=tuple(map(str, found.get("addresses", ()))),
         )
         _ = session.identity  # This checks that the ids are hexadecimal.
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         raise _damaged(path) from None
     if session.rank is not None:  # Earlier releases store only `model` and `rank`, and not `ranks`.
         session = replace(session, ranks=_with_rank(session.ranks, session.model, session.rank))

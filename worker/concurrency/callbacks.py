@@ -11,12 +11,10 @@ import queue
 import threading
 from collections import deque
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from paramserver.worker.concurrency.tasks import with_background
 from paramserver.worker.concurrency.user_threads import run_in_thread
-
-T = TypeVar("T")
 
 log = logging.getLogger(__name__)
 
@@ -57,7 +55,7 @@ class Callbacks:
                 log.exception("a callback failed")
 
 
-async def reporting(progress: Progress | None, work: Callable[[Progress], Coroutine[Any, Any, T]]) -> T:
+async def reporting[T](progress: Progress | None, work: Callable[[Progress], Coroutine[Any, Any, T]]) -> T:
     """Run `work(tell)` and return its result. `work` reports its progress to `tell`, which forwards it to `progress`.
 
     `progress` runs on another thread and always receives the first and the last update. If several updates arrive while

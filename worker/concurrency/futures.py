@@ -5,20 +5,18 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 from collections.abc import Callable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from paramserver.errors import Cancelled, FailedPrecondition, ParameterServerError
 from paramserver.worker.concurrency import interpreter_exit
 from paramserver.worker.concurrency.jobs import Job
 from paramserver.worker.transport.retry import Budget
 
-T = TypeVar("T")
-
 GRACE_S = 5.0
 """How long `result()` waits beyond the call's own timeout, in case the call does not stop in time."""
 
 
-class Future(Generic[T]):
+class Future[T]:
     """A call in progress, which ends with a result, an error or a timeout.
 
     Any number of threads may wait for it. Every method raises `Forked` in a forked child process.
@@ -131,7 +129,7 @@ class Future(Generic[T]):
         self._job.call_back(lambda: function(self))
 
 
-async def settled(future: Future[T]) -> T:
+async def settled[T](future: Future[T]) -> T:
     """Await the result on the caller's event loop. On cancellation, cancel the call and wait until it has stopped."""
     loop, done = asyncio.get_running_loop(), asyncio.Event()
 

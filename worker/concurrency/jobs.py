@@ -12,9 +12,7 @@ import queue
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import Any, Generic, Protocol, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Protocol
 
 STOP_TIMEOUT_S = 5.0
 LOOK_S = 0.5
@@ -36,7 +34,7 @@ class JobThread(Protocol):
     def wait_for(self, job: Job[Any], timeout_s: float) -> None: ...
 
 
-class Job(Generic[T]):
+class Job[T]:
     """Work that ends with a value or an error. Any thread may call the methods. A subclass defines `_cancel`."""
 
     def __init__(self, thread: JobThread) -> None:

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Iterable
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 async def all_of(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:
@@ -20,7 +18,7 @@ async def all_of(coroutines: Iterable[Coroutine[Any, Any, None]]) -> None:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def with_background(work: Coroutine[Any, Any, T], *others: Coroutine[Any, Any, None]) -> T:
+async def with_background[T](work: Coroutine[Any, Any, T], *others: Coroutine[Any, Any, None]) -> T:
     """Return the result of `work`, running `others` in the background until it finishes.
 
     If a background coroutine fails, cancel `work` and raise that error.
@@ -41,7 +39,7 @@ async def with_background(work: Coroutine[Any, Any, T], *others: Coroutine[Any, 
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-async def first_of(*coroutines: Coroutine[Any, Any, T]) -> T:
+async def first_of[T](*coroutines: Coroutine[Any, Any, T]) -> T:
     """Return the result or raise the error of the first coroutine that finishes, and cancel the others."""
     tasks = [asyncio.ensure_future(one) for one in coroutines]
     try:

@@ -11,9 +11,7 @@ import contextlib
 import threading
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 
 class _DaemonThreads(Executor):
@@ -26,7 +24,7 @@ class _DaemonThreads(Executor):
         return started
 
 
-async def run_in_thread(function: Callable[[], T]) -> T:
+async def run_in_thread[T](function: Callable[[], T]) -> T:
     """Run `function` on a new thread and return its result, or raise its exception.
 
     If this coroutine is cancelled, the function keeps running and its result is discarded.
@@ -58,7 +56,7 @@ async def run_in_thread(function: Callable[[], T]) -> T:
     raise RuntimeError(f"{type(errors[0]).__name__}: {errors[0]}") from errors[0]
 
 
-async def to_its_end(function: Callable[[], T]) -> T:
+async def to_its_end[T](function: Callable[[], T]) -> T:
     """Run `function` as `run_in_thread` does, but wait for it to finish even after a cancellation or a timeout.
 
     Use this for a function that writes into the user's arrays, so that it never writes after the call has returned.

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine, Hashable
-from typing import Any, TypeVar
+from typing import Any
 
 from paramserver.worker.transport.retry import BUDGET, TRANSFERRED, Budget
 
-T = TypeVar("T")
 
-
-async def within(budget: Budget, work: Coroutine[Any, Any, T], why: Callable[[], str]) -> T:
+async def within[T](budget: Budget, work: Coroutine[Any, Any, T], why: Callable[[], str]) -> T:
     """Return the result of `work`. If `budget` expires first, raise DeadlineExceeded with `why()` as the cause."""
     loop, blocks = asyncio.get_running_loop(), set[Hashable]()
     TRANSFERRED.set(blocks)

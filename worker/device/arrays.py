@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 ON_HOST = frozenset({1, 3, 11, 13})
 """The DLPack device types that the CPU can read: kDLCPU, kDLCUDAHost, kDLROCMHost and kDLCUDAManaged."""
 CUDA = 2
-FLOATS = frozenset(map(np.dtype, (np.float16, np.float32, np.float64)))
+FLOATS: frozenset[np.dtype[Any]] = frozenset(map(np.dtype, (np.float16, np.float32, np.float64)))
 FLOAT_NAMES = "bfloat16, float16, float32 or float64"
 _DTYPE = operator.attrgetter("dtype")
 DEVICE_NAMES = {2: "CUDA", 7: "Vulkan", 8: "Metal", 10: "ROCm", 14: "oneAPI"}
@@ -159,7 +159,7 @@ def _fetched(name: str, value: Any) -> tuple[npt.NDArray[Any], bool]:
         if hasattr(value, "__dlpack__"):
             return _exchanged(name, value)
         array = np.asarray(value)
-    except (InvalidArgument, DeviceFailed):
+    except InvalidArgument, DeviceFailed:
         raise
     except Exception as error:  # Each library raises its own exception types.
         raise _unreadable(name, value, error) from None
@@ -398,7 +398,7 @@ def _to_write(name: str, value: Any) -> Any:
         raise InvalidArgument(f"tensor {name!r}: expected a NumPy or CuPy array, received {_of(value)}")
     try:
         array, bfloat16 = _exchanged(name, value)
-    except (InvalidArgument, DeviceFailed):
+    except InvalidArgument, DeviceFailed:
         raise
     except Exception as error:
         raise _unreadable(name, value, error) from None

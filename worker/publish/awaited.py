@@ -14,7 +14,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Generator, Mapping
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from paramserver.errors import Cancelled, DeadlineExceeded, NotFound, ParameterServerError, Unavailable
 from paramserver.model.spec import NonFinite
@@ -28,8 +28,6 @@ from paramserver.worker.publish.version_reader import NOTHING
 
 if TYPE_CHECKING:
     from paramserver.worker.api.aio import Client
-
-T = TypeVar("T")
 
 
 class Publisher:
@@ -166,7 +164,7 @@ class Subscriber:
                     if found is None:
                         found = await _awaited(reader._step(None, 0, reader._seen_step, time.monotonic() + left))
                     break
-                except (DeadlineExceeded, Unavailable, NotFound):
+                except DeadlineExceeded, Unavailable, NotFound:
                     if end is not None and time.monotonic() >= end:
                         raise
                 except Cancelled:
@@ -180,7 +178,7 @@ class Subscriber:
         return await _in_thread(lambda: self._subscriber.lag)
 
 
-async def _awaited(waiting: Waiting[T]) -> T:
+async def _awaited[T](waiting: Waiting[T]) -> T:
     """Run a `Waiting` generator to completion on the current event loop, and return its result.
 
     The generator yields what it needs to wait for: a future, a number of seconds, or a blocking function. This function

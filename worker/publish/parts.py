@@ -85,7 +85,7 @@ class PartPublishing:
                 pass
             # Retry only if a lease expired and was reclaimed during the attempt. The expiry deleted the upload that was
             # in progress.
-            except (FailedPrecondition, NotFound):
+            except FailedPrecondition, NotFound:
                 if self._lease_epochs() == leases:
                     raise
             self._own.forget()

@@ -242,7 +242,7 @@ class Publishing:
         lease_epoch = only_under or self._lease.lease_epoch
         try:
             return await work(lease_epoch)
-        except (NotFound, LeaseGone):
+        except NotFound, LeaseGone:
             try:
                 await self._lease.reclaim(lease_epoch)
             except RankTaken as taken:

@@ -74,7 +74,7 @@ class Staging:
             await asyncio.sleep(max(self._grant.lease_ms, SMALLEST_LEASE_MS) / RENEWALS_A_LEASE / 1000)
             try:
                 await self._to.catalogue.renew(self._grant.model, initialization_epoch=self.epoch)
-            except (FailedPrecondition, NotFound):
+            except FailedPrecondition, NotFound:
                 return
             except ParameterServerError:
                 continue

@@ -178,7 +178,7 @@ class Subscriber:
                     found = self._calls.result(self._start_pull(None, None, self._core.seen, left))
                     found = found or self._result(self._step(None, 0, self._seen_step, time.monotonic() + left))
                     break
-                except (DeadlineExceeded, Unavailable, NotFound):
+                except DeadlineExceeded, Unavailable, NotFound:
                     if end is not None and time.monotonic() >= end:
                         raise
                 except Cancelled:

@@ -150,7 +150,7 @@ class VersionReader:
                 try:
                     weights = await self._read(described, wanted)
                     return await self._joined(weights) if PARTS in weights else _without_state(weights)
-                except (NotFound, Gone):
+                except NotFound, Gone:
                     self.state, self._problems = f"version {wanted.version} was replaced while it was read", {}
                     known = newer_than
                     continue

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
-from typing import TypeVar
 
 from paramserver.model import clocks
 from paramserver.worker.pull.destination import Target
 from paramserver.worker.pull.puller import PulledBlock, Puller, PullTarget
-
-Arrived = TypeVar("Arrived", bound=Target)
 
 AGAIN_MAX = 8
 """If training is faster than a pull, some blocks end up more than one version behind the newest block that was pulled.
@@ -18,7 +15,7 @@ The pull reads those blocks again, at most this many times.
 """
 
 
-async def pull_recent(
+async def pull_recent[Arrived: Target](
     puller: Puller, want: PullTarget, tensors: Arrived, blocks: Collection[int] | None
 ) -> Arrived | None:
     """Pull blocks that satisfy `want` into `tensors`. Return None if no block is newer than `want.newer_than`."""
@@ -38,7 +35,7 @@ async def pull_recent(
     return mark(tensors, got)
 
 
-def mark(tensors: Arrived, got: dict[int, PulledBlock]) -> Arrived:
+def mark[Arrived: Target](tensors: Arrived, got: dict[int, PulledBlock]) -> Arrived:
     tensors.versions = tuple(got[block].version for block in sorted(got))
     tensors.version = min(tensors.versions)
     tensors.clocks = clocks.lowest(one.clocks for one in got.values())

@@ -30,8 +30,9 @@ from paramserver.wire.previous_release import BUNDLE_BLOCKS_MAX, BUNDLE_BYTES_MA
 from paramserver.wire.runs import Reply
 from paramserver.worker.cluster.awaited_ranks import Stragglers
 from paramserver.worker.cluster.rank_lease import RankLease
+from paramserver.worker.pull.destination import Target
 from paramserver.worker.pull.puller import PulledBlock, PullTarget
-from paramserver.worker.pull.recent import Arrived, mark
+from paramserver.worker.pull.recent import mark
 from paramserver.worker.push.arrivals import Arrivals
 from paramserver.worker.push.contributions import Contributions
 from paramserver.worker.push.control import StepControl
@@ -183,10 +184,10 @@ class AsyncEngine(Engine):
             self._base_version = found.version
         return found
 
-    async def pull_after(self, flight: StepInFlight, tensors: Arrived) -> None:
+    async def pull_after(self, flight: StepInFlight, tensors: Target) -> None:
         await self.pull(tensors)
 
-    async def pull(
+    async def pull[Arrived: Target](
         self,
         tensors: Arrived,
         *,

@@ -40,7 +40,6 @@ from paramserver.worker.concurrency.tasks import first_of
 from paramserver.worker.environment import launched_session
 from paramserver.worker.pull.destination import Target
 from paramserver.worker.pull.puller import PullTarget
-from paramserver.worker.pull.recent import Arrived
 from paramserver.worker.push import diagnostics
 from paramserver.worker.push.arrivals import Arrivals
 from paramserver.worker.push.contributions import Contributions
@@ -492,7 +491,7 @@ class Engine:
 
     # --- pulling
 
-    async def pull(
+    async def pull[Arrived: Target](
         self,
         tensors: Arrived,
         *,
@@ -515,7 +514,7 @@ class Engine:
             return await self._pull_own(tensors, blocks)
         return await self.reader.pull_version(tensors, max(self.step, self.oldest_version), blocks)
 
-    async def pull_after(self, flight: StepInFlight, tensors: Arrived) -> None:
+    async def pull_after(self, flight: StepInFlight, tensors: Target) -> None:
         """Pull the weights that resulted from a finished step."""
         await self.pull(tensors, version=flight.version)
 
@@ -553,7 +552,7 @@ class Engine:
                     raise
                 version = await self._rejoin(version)
 
-    async def _pull_own(self, tensors: Arrived, blocks: Collection[int] | None) -> Arrived:
+    async def _pull_own[Arrived: Target](self, tensors: Arrived, blocks: Collection[int] | None) -> Arrived:
         """Pull the weights for this rank's next step, even if the other ranks have continued training without it."""
         self.step = self.reader.seen = max(self.step, self._held().step)
         while True:

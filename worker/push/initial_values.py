@@ -263,7 +263,7 @@ class Initializer:
         while True:
             try:
                 lease_ms, _ = await self._catalogue.renew(model, initialization_epoch=epoch)
-            except (FailedPrecondition, NotFound):
+            except FailedPrecondition, NotFound:
                 return
             except ParameterServerError:
                 pass

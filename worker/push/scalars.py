@@ -79,7 +79,7 @@ def _number(name: object, value: Any) -> float:
     value = on_host_if_cupy(value, "scalars")
     try:
         return float((value.item() if hasattr(value, "item") else value) + 0.0)
-    except (TypeError, ValueError, RuntimeError, OverflowError):
+    except TypeError, ValueError, RuntimeError, OverflowError:
         received = type(value).__name__ + (f" of shape {tuple(value.shape)}" if hasattr(value, "shape") else "")
         problem = f"scalar {_shown(name)}: expected one real number, received {received}"
         raise InvalidArgument(problem, "pass a number, or an array with one element") from None

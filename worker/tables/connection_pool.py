@@ -116,7 +116,7 @@ class ConnectionPool:
                 await asyncio.wait([turn], timeout=waiter.patience_s)
                 if not turn.done():
                     self._serve()  # An interrupted lookup may have freed its pair without a notice.
-        except (Silent, asyncio.CancelledError):
+        except Silent, asyncio.CancelledError:
             waiter.address = self._waits_for
             if not turn.cancel() and (pair := turn.result()) is not None:
                 self.give_back(pair)
@@ -223,7 +223,7 @@ class ConnectionPool:
             for connection in pair.connections:
                 if connection.owes:
                     await connection.receive(waiter)
-        except (Silent, OSError):
+        except Silent, OSError:
             self._discard(pair)
             self._close_idle()  # They lead to the same server, which has probably ended.
 

@@ -102,5 +102,5 @@ class Leg:
         if self._quorum:
             own = prepared.decode_reports(response, len(parts), end=self.head_bytes)
             others = prepared.decode_reports(probed, len(parts), end=len(probed)) if probed else [NO_REPORT] * len(own)
-            confirmed = all(map(confirms, own, others, [one.applied for one in read]))
+            confirmed = all(map(confirms, own, others, [one.applied for one in read], strict=False))
         return States(list(zip(parts, read, strict=True)), min(read).version, confirmed)

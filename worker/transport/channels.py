@@ -92,7 +92,7 @@ class GrpcNetwork:
             call.lane_port = LanePort(address, self._unreachable, self._certificates)
         return call
 
-    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
+    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame]:
         name = READS[request.DESCRIPTOR.name].path
         method: Any = self._channel(address).unary_stream(name, request_serializer=_serialize)
 
@@ -118,7 +118,7 @@ class GrpcNetwork:
         uses_lane = self._lanes and address not in self._unreachable
         return await open_connection(address, GrpcStream(stream), model, connect if uses_lane else None)
 
-    async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
+    async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any]:
         call = self._channel(address).unary_stream(
             Method.ANNOUNCEMENTS.path,
             request_serializer=_serialize,
@@ -171,7 +171,7 @@ class GrpcStream:
     async def write(self, data: bytes) -> None:
         try:
             await self._call.write(data)
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.UsageError):
+        except grpc.aio.AioRpcError, asyncio.InvalidStateError, grpc.aio.UsageError:
             raise StreamEnded from None
 
     async def read(self) -> bytes | None:

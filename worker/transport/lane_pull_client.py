@@ -100,7 +100,7 @@ class PullLanes:
         """Maps each server address to its idle lanes and the timers that will close them."""
         self._resting: set[asyncio.Task[None]] = set()
 
-    async def frames(self, address: str, ask: Callable[[int, bytes], Call]) -> AsyncGenerator[BlockFrame, None]:
+    async def frames(self, address: str, ask: Callable[[int, bytes], Call]) -> AsyncGenerator[BlockFrame]:
         """Yield the blocks of one pull. Raise `Refusal` if it fails.
 
         `ask(version, key)` starts the gRPC call. `version` is the lane protocol version, or 0 to use gRPC alone. `key`

@@ -98,10 +98,10 @@ class Network(Protocol):
     def push(self, address: str, method: PushMethod) -> PushCall:
         """Open a push stream. Raise Refusal if the server is already known to be unable to serve it."""
 
-    def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
+    def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame]:
         """Make the call in READS that matches the request, and yield its frames. Raise Refusal if it fails."""
 
-    def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
+    def announcements(self, address: str, request: Any) -> AsyncGenerator[Any]:
         """Yield the server's `Announcement` messages until the stream ends. Raise Refusal if it breaks."""
 
     def reachable(self, address: str) -> bool:

@@ -71,16 +71,18 @@ class _CountingSocket:
         return getattr(self._connection, name)
 
     def sendmsg(self, buffers: Sequence[memoryview], ancillary: Sequence[Any], flags: int) -> int:
-        self.outgoing.counts.extend(map(self._connection.sendmsg, [buffers], [ancillary], [flags]))
+        self.outgoing.counts.extend(map(self._connection.sendmsg, [buffers], [ancillary], [flags], strict=False))
         return self.outgoing.counts[-1]
 
     def recv_into(self, buffer: memoryview, nbytes: int, flags: int) -> int:
-        self.incoming.counts.extend(map(self._connection.recv_into, [buffer], [nbytes], [flags]))
+        self.incoming.counts.extend(map(self._connection.recv_into, [buffer], [nbytes], [flags], strict=False))
         return self.incoming.counts[-1]
 
     def scatter(self, buffers: Sequence[memoryview]) -> int:
         """Receive into several buffers with one system call."""
-        self.incoming.counts.extend(map(_COUNT, map(self._connection.recvmsg_into, [buffers], _NO_ANCILLARY, _AT_ONCE)))
+        self.incoming.counts.extend(
+            map(_COUNT, map(self._connection.recvmsg_into, [buffers], _NO_ANCILLARY, _AT_ONCE, strict=False))
+        )
         return self.incoming.counts[-1]
 
 

@@ -17,6 +17,6 @@ def _is_local(host: str) -> bool:
         family, kind, protocol, _, place = socket.getaddrinfo(host, 0, type=socket.SOCK_DGRAM)[0]
         with socket.socket(family, kind, protocol) as probe:
             probe.bind(place)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return False
     return True

@@ -477,7 +477,7 @@ def _shape(name: str, like: Any) -> tuple[int, ...]:
     shape: Any = () if isinstance(like, float) else getattr(like, "shape", like)
     try:
         return tuple(size if type(size) is int else size.__index__() for size in shape)
-    except (TypeError, AttributeError):
+    except TypeError, AttributeError:
         raise InvalidArgument(
             f"tensor {name!r}: shape {shape!r}", "expected a tuple of whole numbers, such as (64, 10), or an array"
         ) from None

@@ -79,8 +79,8 @@ def shows_flat(tensors: Tensors, layout: Layout, names: Sequence[str] | None = N
     return (
         specs == layout.spec.tensors
         and len(tensors) == len(wanted)
-        and all(map(is_, map(tensors.get, wanted), map(views.get, wanted)))
-        and all(map(eq, map(_SHAPE, views.values()), map(_SHAPE, layout.spec.tensors)))
+        and all(map(is_, map(tensors.get, wanted), map(views.get, wanted), strict=False))
+        and all(map(eq, map(_SHAPE, views.values()), map(_SHAPE, layout.spec.tensors), strict=False))
         and set(map(_DTYPE, views.values())) <= {FLOAT}
     )
 

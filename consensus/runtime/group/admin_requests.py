@@ -67,7 +67,7 @@ class PlannedTransfer:
             to, self._to = self._to, 0
             try:
                 core.transfer(to)
-            except (NotLeader, TransferRefused):
+            except NotLeader, TransferRefused:
                 # The transfer became impossible during draining. `PendingTransfers` rejects the pending requests.
                 self._tell(0)
             else:

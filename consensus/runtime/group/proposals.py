@@ -76,7 +76,7 @@ class ProposalQueue:
         with self._services.event_scope():
             try:
                 self._append(core, *self.delayed[0])
-            except (NotLeader, Busy):
+            except NotLeader, Busy:
                 return False
             self._delayed_bytes -= payload_bytes(self.delayed.popleft()[0])
             return True

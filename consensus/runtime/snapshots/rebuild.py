@@ -172,7 +172,7 @@ class StateRebuild:
             try:
                 self._core.transfer(peer)
                 return
-            except (NotLeader, TransferRefused):
+            except NotLeader, TransferRefused:
                 continue
 
     # --- loading the new state --------------------------------------------------------------------------------------

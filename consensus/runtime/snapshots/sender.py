@@ -259,7 +259,7 @@ class SnapshotSender:
             """
             try:
                 data = next(chunks, None)
-            except (SnapshotDamaged, UnknownFormat):
+            except SnapshotDamaged, UnknownFormat:
                 return None
             if data is None:
                 return _Piece(offset, memoryview(b""), 0) if offset == total else None

@@ -124,7 +124,7 @@ class SegmentRewriter:
                 return LiveRecords(wanted.segment, tuple(_entries_of(file, wanted)))
             finally:
                 file.close()
-        except (OSError, _Unverified):
+        except OSError, _Unverified:
             self._left_alone.add(wanted.segment)
             return None
 

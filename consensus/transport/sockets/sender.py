@@ -87,7 +87,7 @@ class FrameSender:
             try:
                 await self.serve(await self.dial())
                 pause_ms = self._options.reconnect_ms_min
-            except (OSError, BadFrame):
+            except OSError, BadFrame:
                 pass  # The peer is unreachable or rejected this node. A rejection has already been logged and counted.
             except Exception as error:
                 self._failed(error)
@@ -206,7 +206,7 @@ class FrameSender:
         """Read the peer's keepalives, which are the only data that it sends on this connection."""
         try:
             data = connection.recv(READ_BYTES, DONT_WAIT)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return
         except OSError:
             data = b""

@@ -73,7 +73,7 @@ def _hold(lock: Lock) -> int:
         while True:
             lock.check()
             time.sleep(POLL_S)
-    except (KeyboardInterrupt, CommandError):
+    except KeyboardInterrupt, CommandError:
         return codes.OK
 
 

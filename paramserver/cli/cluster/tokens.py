@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import asdict
 from datetime import UTC, datetime
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from paramserver.cli import codes, flags
 from paramserver.cli.changes import LOOKING, Verb, admin_of, command_error
@@ -23,7 +23,6 @@ from paramserver.cli.text import escape, listing
 if TYPE_CHECKING:
     from paramserver.admin.requests import Admin, TokenList
 
-T = TypeVar("T")
 SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 LIFE_S_MAX = 3650 * 86_400
 
@@ -37,7 +36,7 @@ def life(text: str) -> int:
     return life_s
 
 
-def _asked(values: flags.Values, question: Callable[[Admin], T]) -> T:
+def _asked[T](values: flags.Values, question: Callable[[Admin], T]) -> T:
     from paramserver.admin.requests import AdminError
 
     try:

@@ -75,7 +75,7 @@ def _check(values: flags.Values, problems: list[str]) -> None:
         problems.append(f"--seed {values['seed']}: each round adds 1 to it, so it must be lower")
 
 
-def _runs(values: flags.Values, tell: Tell) -> Generator[tuple[Path, ChaosOptions], None, None]:
+def _runs(values: flags.Values, tell: Tell) -> Generator[tuple[Path, ChaosOptions]]:
     """Yield the directory and the options of each run, in order. Network namespaces exist until the last one."""
     from paramserver.lab.chaos.compare.rounds import alternating, unreplicated
 

@@ -75,7 +75,7 @@ class ClientProcesses:
     def _receive(self, connection: Connection) -> Report:
         try:
             message: Report | Exception = connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             code = self._processes[connection].wait()
             how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
             raise ProcessError(f"a client process {how}", "check that this machine has enough memory") from None

@@ -12,7 +12,6 @@ import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import numpy as np
 
@@ -25,7 +24,6 @@ from paramserver.worker.api.model.model import Model
 from paramserver.worker.concurrency.futures import Future
 from paramserver.worker.types.tensors import Tensors
 
-T = TypeVar("T")
 CONNECT_S = 60.0
 CALL_S = 5.0
 """The timeout of each call. A call that exceeds it is recorded as an error and retried."""
@@ -78,7 +76,7 @@ def main() -> None:
             time.sleep(options.pace_ms / 1000)
 
 
-def patiently(call: Callable[[], T], lines: Lines) -> T:
+def patiently[T](call: Callable[[], T], lines: Lines) -> T:
     while True:
         try:
             return call()

@@ -13,14 +13,13 @@ import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
 import paramserver
 from paramserver.errors import ParameterServerError
 
-T = TypeVar("T")
 CONNECT_S = 20.0
 CALL_S = 2.0
 ELEMENTS = 1 << 16
@@ -135,7 +134,7 @@ def connected(servers: str, **options: Any) -> paramserver.Client:
     return persist(lambda: paramserver.connect(servers, timeout=CONNECT_S, **options))
 
 
-def persist(call: Callable[[], T]) -> T:
+def persist[T](call: Callable[[], T]) -> T:
     """Retry `call` until it succeeds. The parent process limits the total time while it waits for `ready`."""
     while True:
         try:

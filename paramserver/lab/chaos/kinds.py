@@ -20,7 +20,7 @@ from typing import TypeAlias
 from paramserver.lab.chaos.scene import Draw, Scene
 from paramserver.processes.errors import ProcessError
 
-Injection: TypeAlias = Generator[str, None, None]
+Injection: TypeAlias = Generator[str]
 """A generator that injects a fault, yields a description of its target, and removes the fault when resumed."""
 HOLD = "hold_s"
 

@@ -188,7 +188,7 @@ def existing(client: paramserver.Client, name: str) -> Model:
     while True:
         try:
             return client.model(name, timeout=CONNECT_S)
-        except (NotFound, Unavailable):
+        except NotFound, Unavailable:
             if patience.over:
                 raise
             time.sleep(0.05)

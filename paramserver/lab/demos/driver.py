@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.processes.child import Child
@@ -75,10 +75,7 @@ class Outcome(Protocol):
     def folder(self) -> Path: ...
 
 
-OutcomeT = TypeVar("OutcomeT", bound=Outcome)
-
-
-def drive(options: Options, scenario: Callable[[Path], OutcomeT]) -> OutcomeT:
+def drive[OutcomeT: Outcome](options: Options, scenario: Callable[[Path], OutcomeT]) -> OutcomeT:
     """Run `scenario` in the demo's directory. Raises ProcessError if a process fails or times out.
 
     A temporary directory is removed after a success or Ctrl-C, and kept for inspection after a failure.

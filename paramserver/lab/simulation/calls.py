@@ -319,7 +319,7 @@ class SimulatedNetwork:
     def push(self, address: str, method: PushMethod) -> SimulatedPushCall:
         return SimulatedPushCall(Call(self._caller, self._caller.find(address), method, None, self.metadata()))
 
-    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
+    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame]:
         async for data in self._replies(address, READS[request.DESCRIPTOR.name], request, timeout_s):
             yield decode_block(data)
 
@@ -330,13 +330,11 @@ class SimulatedNetwork:
             return None
         return await open_connection(address, _ByteStream(call), model)
 
-    async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
+    async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any]:
         async for data in self._replies(address, Method.ANNOUNCEMENTS, request, None):
             yield pb.Announcement.FromString(data)
 
-    async def _replies(
-        self, address: str, method: str, request: Any, timeout_s: float | None
-    ) -> AsyncGenerator[bytes, None]:
+    async def _replies(self, address: str, method: str, request: Any, timeout_s: float | None) -> AsyncGenerator[bytes]:
         call = Call(self._caller, self._caller.find(address), method, timeout_s, self.metadata())
         call.send(request.SerializeToString())
         call.send(None)

@@ -322,7 +322,7 @@ class SimulatedChanger:
                 await catalogue.delete(model, force=True)
         except TimeoutError:
             system.cluster.counts["deletion given up"] += 1
-        except (FailedPrecondition, NotFound):
+        except FailedPrecondition, NotFound:
             system.cluster.counts["deletion refused"] += 1
         else:
             system.cluster.counts["model deleted"] += 1

@@ -152,7 +152,7 @@ class _Contender(SimulatedProcess[LocksLoad]):
                 async with asyncio.timeout(self.random.choice(PATIENCE_S)):
                     await claim.granted()
             # FailedPrecondition means that the lease renewals were too slow.
-            except (TimeoutError, DeadlineExceeded, FailedPrecondition):
+            except TimeoutError, DeadlineExceeded, FailedPrecondition:
                 load.cluster.counts["waits given up"] += 1
             else:
                 # This process may have been paused since the grant, so its lease may already have expired.

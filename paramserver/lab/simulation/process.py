@@ -6,7 +6,6 @@ import asyncio
 from abc import abstractmethod
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Generic, TypeVar
 
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.simulation.errors import Violated
@@ -23,14 +22,11 @@ from paramserver.worker.cluster.routing import Routes
 from paramserver.worker.cluster.session import Session
 from paramserver.worker.publish.connection import PublishingContext
 
-T = TypeVar("T")
-Load = TypeVar("Load", bound=SystemLoad)
-
 LIFE_MS = (300, 3000)
 AWAY_MS = (1, 1500)
 
 
-class SimulatedProcess(Generic[Load]):
+class SimulatedProcess[Load: SystemLoad]:
     """A client process that keeps its session across restarts. Subclasses implement `work`."""
 
     def __init__(self, load: Load, name: str) -> None:
@@ -110,5 +106,5 @@ class SimulatedProcess(Generic[Load]):
         await asyncio.sleep(between(self.random, milliseconds) * MS / 1_000_000)
 
 
-async def _without_threads(function: Callable[[], T]) -> T:
+async def _without_threads[T](function: Callable[[], T]) -> T:
     return function()

@@ -82,7 +82,8 @@ class TableWorker(SimulatedWorker):
         begin, wait, pull = engine.begin, engine.wait, engine.pull
 
         def begin_with_rows(*arguments: Any) -> StepInFlight:
-            step, kind, gradient, target, empty, ready, control = (*arguments, None, None)[:7]
+            padded: tuple[Any, ...] = (*arguments, None, None)
+            step, kind, gradient, target, empty, ready, control = padded[:7]
             script_submits, control = control is not None, control or StepControl(engine.layout)
             submit = control.submit
 

@@ -204,7 +204,7 @@ class HandshakingTransport:
         try:
             response = await self._call_introduce(node, address, OPTIONS.introduce_ms / 1000)
             return await self.introductions.handle_response(node, response)
-        except (Refusal, StorageFailed):
+        except Refusal, StorageFailed:
             self.introductions.handle_silence(node)
             return None
 

@@ -11,7 +11,6 @@ import asyncio
 import random
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TypeVar
 
 import numpy as np
 
@@ -40,8 +39,6 @@ from paramserver.worker.reader import Reader as ModelReader
 from paramserver.worker.transport.network import Network
 from paramserver.worker.transport.retry import Budget
 from paramserver.worker.types.tensors import Tensors
-
-T = TypeVar("T")
 
 THINK_MS = (0, 20)
 REST_S = 0.2
@@ -265,6 +262,6 @@ def draw_deaths(source: random.Random, ranks: int, duration_ms: int) -> list[tup
     return deaths
 
 
-async def without_threads(function: Callable[[], T]) -> T:
+async def without_threads[T](function: Callable[[], T]) -> T:
     """Call `function` directly. The simulated loop has no threads, and running code takes no virtual time."""
     return function()

@@ -140,7 +140,7 @@ def row_optimizer(kind: str, numbers: Mapping[str, float]) -> RowOptimizer:
     """Create an optimizer from its `kind` and the result of its `numbers()`. Raises ValueError if a name is unknown."""
     try:
         return ROW_OPTIMIZERS[kind](**numbers)
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         raise ValueError(f"unknown table optimizer {kind!r} with parameters {numbers!r}") from None
 
 

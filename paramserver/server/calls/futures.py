@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-async def result_of(ask: Callable[[Callable[[T], None]], object]) -> T:
+async def result_of[T](ask: Callable[[Callable[[T], None]], object]) -> T:
     """Call `ask(callback)` and return the callback's argument. A callback after cancellation is ignored."""
     future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 

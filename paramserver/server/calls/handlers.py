@@ -54,7 +54,7 @@ Check: TypeAlias = Callable[[Any], None]
 """Checks a call's metadata. Raises `Refusal` if the call is for another cluster."""
 
 
-def parse(kind: type[Request], data: bytes) -> Request:
+def parse[Request: Message](kind: type[Request], data: bytes) -> Request:
     try:
         return kind.FromString(data)
     except DecodeError:

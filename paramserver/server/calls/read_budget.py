@@ -83,7 +83,7 @@ class WritingRoom:
         """Maps the timeout of each write in progress to the write's start time."""
 
     @contextlib.asynccontextmanager
-    async def room(self, size: int) -> AsyncGenerator[None, None]:
+    async def room(self, size: int) -> AsyncGenerator[None]:
         """Wait until `size` bytes are available, and reserve them. Raise `NoRoom` if the queue is full."""
         await self._enter(size)
         try:
@@ -93,7 +93,7 @@ class WritingRoom:
             self._serve()
 
     @contextlib.asynccontextmanager
-    async def write(self) -> AsyncGenerator[None, None]:
+    async def write(self) -> AsyncGenerator[None]:
         """Apply the timeout to one write. Raise `TimeoutError` if the client reads too slowly."""
         now_s = asyncio.get_running_loop().time()
         limit_s = self._patience_s if self._waiting else self._timeout_s

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Set
 from dataclasses import replace
-from typing import TypeVar
 
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason
@@ -87,8 +86,6 @@ from paramserver.server.catalogue.state import (
 from paramserver.server.catalogue.tokens.records import RevokeToken, change
 from paramserver.server.shard.machine.commands import ReviseTables
 from paramserver.wire.protos import RankView, shared_spec_proto
-
-T = TypeVar("T")
 
 MODELS_MAX = 1024
 """The maximum number of models in a cluster."""
@@ -690,7 +687,7 @@ class CatalogueMachine:
         self.models = {**self.models, model.model: model}
 
 
-def _with(values: tuple[T, ...], index: int, value: T) -> tuple[T, ...]:
+def _with[T](values: tuple[T, ...], index: int, value: T) -> tuple[T, ...]:
     return (*values[:index], value, *values[index + 1 :])
 
 

@@ -16,7 +16,6 @@ import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import TypeVar
 
 from paramserver.common.errors import invalid
 from paramserver.consensus.core.dataclass import dataclass
@@ -25,8 +24,6 @@ from paramserver.consensus.transport.listening_socket import ListeningSocket
 from paramserver.net import lanes
 from paramserver.server.lanes.pool import LaneThreadPool
 from paramserver.server.observe.counters import Counters
-
-T = TypeVar("T")
 
 KEY_LIFE_S = 5.0
 """How long a new connection has to send its key. It is also how long a client has to connect and send the key after it
@@ -47,7 +44,7 @@ class UnidentifiedConnection:
     """The bytes of the hello that have arrived so far."""
 
 
-def first_of_most(hosts: Mapping[T, str]) -> T:
+def first_of_most[T](hosts: Mapping[T, str]) -> T:
     """Return the oldest connection of the host with the most connections. `hosts` maps each connection to its host."""
     most = Counter(hosts.values()).most_common(1)[0][0]
     return next(one for one, host in hosts.items() if host == most)
@@ -167,7 +164,7 @@ class LaneListener:
         unknown = self._unknown[connection]
         try:
             more = connection.recv(lanes.HELLO_BYTES - len(unknown.begun))
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return
         except OSError:
             more = b""

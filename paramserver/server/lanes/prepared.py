@@ -76,7 +76,7 @@ class PreparedLane:
                 self._start(self._send(response))
         except BlockingIOError:
             return
-        except (OSError, Refusal):
+        except OSError, Refusal:
             self._end()
         except Exception:
             log.exception("a lookup failed")

@@ -140,7 +140,7 @@ class ServedPullLanes:
         return lane
 
     @contextlib.asynccontextmanager
-    async def borrowed(self, send_offer: SendOffer) -> AsyncGenerator[lanes.Lane | None, None]:
+    async def borrowed(self, send_offer: SendOffer) -> AsyncGenerator[lanes.Lane | None]:
         """Yield a new lane that the caller serves itself, or None if no lane is available. Close it afterwards."""
         found = await self._opened(send_offer)
         if found is None:

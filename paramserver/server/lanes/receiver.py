@@ -86,7 +86,7 @@ class RunReceiver:
             raise lanes.LaneBroken(lanes.CUT_SHORT)
         return bool(count)
 
-    def _pieces(self, run: Run, sizes: list[int]) -> Generator[Received | Pause, None, None]:
+    def _pieces(self, run: Run, sizes: list[int]) -> Generator[Received | Pause]:
         """Receive the payloads of a frame, and yield it as one or more runs."""
         info = None if run.position else self._info
         first = None if info is None or len(sizes) == 1 else info.index_of(run.block)

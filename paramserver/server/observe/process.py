@@ -44,7 +44,7 @@ class LoopTimes:
     def _reported_ms(self) -> tuple[float, float]:
         try:
             running_ns, waiting_ns, *_ = map(int, os.pread(self._descriptor, 128, 0).split())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0.0, 0.0
         return running_ns / 1e6, waiting_ns / 1e6
 
@@ -89,7 +89,7 @@ class WaitProbe:
 def resident_bytes(pid: int) -> int:
     try:
         return int(RESERVE.briefly(Path(f"/proc/{pid}/statm").read_text).split()[1]) * _PAGE_BYTES
-    except (OSError, IndexError, ValueError):
+    except OSError, IndexError, ValueError:
         return 0
 
 

@@ -106,7 +106,7 @@ class UnaryClient:
             async with asyncio.timeout(timeout_s * self.patience):
                 await stream.write(request.SerializeToString())
                 data = await stream.read()
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError, TimeoutError):
+        except grpc.aio.AioRpcError, asyncio.InvalidStateError, TimeoutError:
             pass
         finally:
             if data is grpc.aio.EOF:

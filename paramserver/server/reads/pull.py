@@ -117,7 +117,7 @@ class PullService:
 
     async def frames(
         self, wanted: PullRequirement, time_left_s: float | None, confirmed: Confirmation | None = None
-    ) -> AsyncGenerator[BlockFrame, None]:
+    ) -> AsyncGenerator[BlockFrame]:
         """Yield the requested blocks in order, each as soon as it is available. May raise `Refusal`.
 
         `confirmed` is the result of `confirm_groups` for this pull, if the caller has one.

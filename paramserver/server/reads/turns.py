@@ -39,7 +39,7 @@ class Turns:
         return next(self._pulls)
 
     @contextlib.asynccontextmanager
-    async def turn(self, place: int, tell: Callable[[], Awaitable[None]]) -> AsyncGenerator[None, None]:
+    async def turn(self, place: int, tell: Callable[[], Awaitable[None]]) -> AsyncGenerator[None]:
         """Wait for a turn, and hold it while one block is sent. `tell` notifies the client that the pull is queued."""
         if self._turn is not None:
             await self._wait(place, tell)

@@ -53,7 +53,7 @@ class Lookup:
         self._rows = rows
         self._room = room
 
-    async def frames(self, time_left_s: float | None) -> AsyncGenerator[BlockFrame, None]:
+    async def frames(self, time_left_s: float | None) -> AsyncGenerator[BlockFrame]:
         """Yield one or more frames with rows, all of the same version. May raise `Refusal` or `NoRoom`."""
         request = self._request
         part, head = await self._rows.when_ready(self.wanted, request.min_edits, time_left_s=time_left_s)

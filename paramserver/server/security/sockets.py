@@ -92,7 +92,7 @@ class SocketSecurity:
         loaded = self.certificates.current()
         try:
             return await tls_socket.secure(connection, loaded.client if host else loaded.server, host)
-        except (ssl.SSLEOFError, ConnectionError):
+        except ssl.SSLEOFError, ConnectionError:
             raise  # The peer stopped, or it only checked whether the port is open.
         except OSError as error:
             self.tell(f"{other} {tls_problems.why(error)}; {tls_problems.HOW}")

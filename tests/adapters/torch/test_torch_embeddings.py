@@ -155,7 +155,9 @@ def test_a_table_follows_the_schedule_of_its_group_like_sparse_adam(client, own)
     stocks = [torch.optim.Adam(theirs.head.parameters(), 0.01), torch.optim.SparseAdam(theirs.ids.parameters(), 0.05)]
     factors = [lambda step: 0.9**step, lambda step: 1 / (1 + step)]
     with distributed(client, torch.optim.Adam(groups, 0.01), ours) as optimizer:
-        schedulers = list(map(torch.optim.lr_scheduler.LambdaLR, (optimizer, *stocks), (factors, *factors)))
+        schedulers = list(
+            map(torch.optim.lr_scheduler.LambdaLR, (optimizer, *stocks), (factors, *factors), strict=False)
+        )
         for step in range(4):
             for net in (ours, theirs):
                 net.zero_grad(set_to_none=False)  # Adam must not move the rows of earlier steps

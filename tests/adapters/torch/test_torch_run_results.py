@@ -115,8 +115,8 @@ def summary(error, cpu):
 )
 def test_the_tolerance_depends_on_the_arithmetic(cpu, tolerated, reported):
     before = summary(0, cpu)
-    assert list(map(results.agree, before, summary(tolerated, cpu))) == [True, True]
-    assert list(map(results.agree, before, summary(reported, cpu))) == [False, False]
+    assert list(map(results.agree, before, summary(tolerated, cpu), strict=False)) == [True, True]
+    assert list(map(results.agree, before, summary(reported, cpu), strict=False)) == [False, False]
 
 
 @pytest.mark.parametrize(("gradient", "change", "reported"), [(1.001, 1.1, False), (1.001, 2, True), (1, 1.1, True)])

@@ -139,7 +139,7 @@ def test_no_load_without_force_removes_a_model_under_its_worker(cluster, client,
             sleep(source.uniform(0, 1.5))
             try:
                 model = client.model("m", rank=0)
-            except (FailedPrecondition, NotFound):  # A load came before the claim of the rank.
+            except FailedPrecondition, NotFound:  # A load came before the claim of the rank.
                 continue
             with model:
                 for _ in range(3):

@@ -572,12 +572,12 @@ class FakeNetwork:
     def push(self, address: str, method: PushMethod) -> FakePushCall:
         return FakePushCall(self.cluster, address, method, self._queue())
 
-    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
+    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame]:
         await asyncio.sleep(0)
         for frame in self.cluster.pull(address, request):
             yield frame
 
-    async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
+    async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any]:
         queue, deliver = self._queue()
         self.cluster.watch(address, deliver)
         while True:

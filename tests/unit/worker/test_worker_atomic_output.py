@@ -31,7 +31,7 @@ class Stuck(FakeNetwork):
     stuck = False
     began = threading.Event()
 
-    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
+    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame]:
         async for frame in super().pull(address, request, timeout_s):
             if Stuck.stuck and Stuck.began.is_set():
                 await asyncio.Event().wait()
@@ -232,7 +232,7 @@ class Ahead(FakeNetwork):
 
     train: Callable[[], None] | None = None
 
-    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
+    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame]:
         async for frame in super().pull(address, request, timeout_s):
             yield frame
         if Ahead.train is not None:

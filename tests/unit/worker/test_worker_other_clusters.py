@@ -65,12 +65,12 @@ class SharedNetwork(FakeNetwork):
             stream._stream.end(rejection)
         return stream
 
-    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
+    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame]:
         self._judge(address)
         async for frame in super().pull(address, request, timeout_s):
             yield frame
 
-    async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any, None]:
+    async def announcements(self, address: str, request: Any) -> AsyncGenerator[Any]:
         self._judge(address)
         async for announcement in super().announcements(address, request):
             yield announcement

@@ -45,7 +45,7 @@ class RejectingNetwork(FakeNetwork):
             raise Refusal.from_detail(*self._statuses[method], None)
         return await super().call(address, method, request, timeout_s)
 
-    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[Any, None]:
+    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[Any]:
         if "pull" in self._statuses:
             raise Refusal.from_detail(*self._statuses["pull"], None)
         async for frame in super().pull(address, request, timeout_s):

@@ -42,7 +42,7 @@ class FaultyNetwork(FakeNetwork):
         super().__init__(cluster)
         self._behaviors = behaviors
 
-    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
+    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame]:
         node = next(node for node, known in self.cluster.addresses.items() if known == address)
         frames = super().pull(address, request, timeout_s)
         received = [frame async for frame in frames]
@@ -143,7 +143,7 @@ def reject(reason: Reason, **more: Any) -> Callable[[list[BlockFrame]], Iterator
 class Waiting(FakeNetwork):
     """Responds to each pull with WAIT, and then pauses for longer than the silence timeout."""
 
-    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
+    async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame]:
         yield BlockFrame(block=0, step=0, version=0, status=BlockStatus.WAIT)
         await asyncio.sleep(0.1)
         async for frame in super().pull(address, request, timeout_s):
@@ -288,7 +288,7 @@ def test_unresponsive_replica_is_abandoned_for_another() -> None:
     import asyncio
 
     class Silent(FaultyNetwork):
-        async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
+        async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame]:
             if address == self.cluster.addresses[2]:
                 self.cluster.pulls.append((2, request))
                 await asyncio.Event().wait()
@@ -367,7 +367,7 @@ def test_pieces_are_pulled_concurrently_up_to_the_limit(most: int, monkeypatch: 
     now, seen = Counter[int](), Counter[int]()
 
     class Counting(FaultyNetwork):
-        async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame, None]:
+        async def pull(self, address: str, request: Any, timeout_s: float) -> AsyncGenerator[BlockFrame]:
             now[0] += 1
             seen[0] = max(seen[0], now[0])
             try:

@@ -476,7 +476,7 @@ def _step_of(state: Any, call: str) -> int:
         raise traced(call, "the state")
     try:
         return int(step.__index__())  # type: ignore[union-attr]
-    except (AttributeError, TypeError):
+    except AttributeError, TypeError:
         raise InvalidArgument(
             f"state: {type(state).__name__}", "expected a state returned by init(), step() or update()"
         ) from None

@@ -130,7 +130,7 @@ def _similar(own: Any, stored: Any) -> bool:
     if not (isinstance(own, torch.Tensor) and isinstance(stored, torch.Tensor)):
         try:
             return repr(own) == repr(stored) or bool(own == stored)
-        except (ValueError, RuntimeError):  # containers of arrays have no single truth value
+        except ValueError, RuntimeError:  # containers of arrays have no single truth value
             return False
     if own.shape != stored.shape or own.dtype != stored.dtype:
         return False

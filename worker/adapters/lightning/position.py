@@ -91,7 +91,7 @@ class DataPosition:
 
     def _replay(self, state: Mapping[str, Any], fetcher: Any, batches: int) -> None:
         """Restore a position that a release before 0.6.0 stored, by repeating the epoch's fetches."""
-        owners = []
+        owners: list[Any] = []
         for loader in fetcher.combined_loader.flattened:
             sampler = getattr(getattr(loader, "batch_sampler", None), "sampler", getattr(loader, "sampler", None))
             # If Lightning wrapped the sampler in a DistributedSamplerWrapper, the original one is `dataset._sampler`.

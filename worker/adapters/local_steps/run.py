@@ -121,7 +121,7 @@ class DiLoCoRun:
     def _open(self) -> None:
         settings, group, entries = self._settings, self._group, self._replica.entries
         known = group.decide(self._match)
-        if known and self._may_count_processes and any(map(str.__ne__, known, known.values())):
+        if known and self._may_count_processes and any(map(str.__ne__, known, known.values(), strict=False)):
             raise CountsProcesses
         new = [] if known else opening.new_fragments(entries, settings.fragments)
         names = known or {tensor.name: tensor.name for tensors in new for tensor in tensors}

@@ -14,7 +14,7 @@ import contextlib
 import queue
 import threading
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from paramserver.errors import Cancelled, NotFound
 from paramserver.numerics.types import Flat
@@ -28,10 +28,8 @@ from paramserver.worker.cluster.catalogue import Description
 from paramserver.worker.push.initial_values import Sender, SentByCaller
 from paramserver.worker.transport.refusals import LeaseGone
 
-T = TypeVar("T")
 
-
-def with_values(
+def with_values[T](
     connections: Connections,
     function: Callable[[SentByCaller], T],
     values: Callable[[Share], Flat],

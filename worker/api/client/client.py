@@ -23,7 +23,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Literal, TypeAlias, TypeVar
+from typing import Any, Literal, TypeAlias
 
 from paramserver.common.listing import listed
 from paramserver.common.names import composed
@@ -115,8 +115,6 @@ from paramserver.worker.types.spec import (
     gradient_codec_of,
     has_grace,
 )
-
-T = TypeVar("T")
 
 SessionPlace: TypeAlias = "str | os.PathLike[str] | Callable[[str], Path] | None"
 
@@ -754,7 +752,7 @@ class Client(ClientLocks, ModelAdmin):
             handle.close(release=False)
         try:
             self._calls.thread.submit(self._shut()).result(CLOSE_TIMEOUT_S)
-        except (ParameterServerError, TimeoutError):
+        except ParameterServerError, TimeoutError:
             pass  # Any connection that is still open closes when the process exits.
         self._calls.thread.stop()
         if self._file is not None:
@@ -780,5 +778,5 @@ class Client(ClientLocks, ModelAdmin):
                 self._models.remove(model)
 
 
-async def _value(function: Callable[[], T]) -> T:
+async def _value[T](function: Callable[[], T]) -> T:
     return function()

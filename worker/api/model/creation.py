@@ -203,7 +203,7 @@ class ModelCreator:
                     return f"{claim.holder} is sending its initial values"
                 ends_ms = claim.lease_ends_ms
                 await asyncio.sleep(min(LOOK_S, ends_ms / 1000))
-        except (NotFound, FailedPrecondition):
+        except NotFound, FailedPrecondition:
             return ""  # Another client has already removed the model.
         try:
             await self._catalogue.delete(found, force=False)
@@ -264,7 +264,7 @@ def _of_array(value: Any, shape: tuple[int, ...]) -> str | None:
             return None
         try:
             value = np.asarray(value)
-        except (ValueError, TypeError):  # The nested lists have different lengths, or they hold GPU arrays.
+        except ValueError, TypeError:  # The nested lists have different lengths, or they hold GPU arrays.
             return f"expected an array of floats, received {kind}"
         if value.dtype == object:
             return f"expected an array of floats, received {kind}"

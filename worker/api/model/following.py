@@ -96,7 +96,7 @@ class Following:
                 await self.reader.catalogue.check_exists(self.reader.model)
         except ModelChanged as changed:
             self._move_to(changed.now)
-        except (ParameterServerError, TimeoutError):
+        except ParameterServerError, TimeoutError:
             pass  # The next read reports a lasting problem itself.
         await asyncio.sleep(CHECK_PAUSE_S)
 

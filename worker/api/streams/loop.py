@@ -322,7 +322,7 @@ class StreamLoop:
         return self._handle.calls.start(work, timeout_s, what, self._handle.engine.values.why)
 
 
-def _result(future: Future[T]) -> Run[T]:
+def _result[T](future: Future[T]) -> Run[T]:
     yield future
     return future.result()
 

@@ -10,9 +10,6 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from types import TracebackType
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 AHEAD = 4
 """The maximum number of values that are ready or being prepared."""
@@ -20,7 +17,7 @@ LOOK_S = 0.5
 """How often a waiting thread wakes to notice Ctrl-C (see worker/concurrency/event_loop.py)."""
 
 
-class Prefetch(Generic[T]):
+class Prefetch[T]:
     """Prefetches the values for the steps `first` to `last` - 1. One thread must call `get` for these steps in order.
 
     with Prefetch(make, first, last) as values:

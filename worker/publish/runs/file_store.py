@@ -150,7 +150,7 @@ class FileStore(Store):
             try:
                 self._servers.report(history)
                 self._reported = history
-            except (RankTaken, NotFound):
+            except RankTaken, NotFound:
                 raise
             except ParameterServerError as error:
                 message = "run %r has step %d in its storage, but could not report that to the servers: %s"

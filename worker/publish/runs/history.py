@@ -119,7 +119,7 @@ class History:
             if fields["format"] != HISTORY_FORMAT:
                 raise ProtocolError(f"the run's list has the unknown format {fields['format']}", "upgrade this client")
             return cls.of(fields)
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return None
 
     def next(self, versions: Sequence[Version]) -> History:

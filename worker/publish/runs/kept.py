@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 from paramserver.errors import CheckpointError, Gone, InvalidArgument, NotFound
 from paramserver.model.run_versions import labels_of
@@ -18,8 +17,6 @@ from paramserver.worker.publish.runs.lists import locate
 from paramserver.worker.publish.runs.manifest import HISTORY_FORMAT, is_run
 from paramserver.worker.publish.runs.reader import FileReader, RunReader, ServerReader
 from paramserver.worker.publish.runs.storage import Storage
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,7 +83,7 @@ class Kept:
         return await ServerReader.open(self.to, one.weights, one.digest)
 
 
-async def read_published(
+async def read_published[T](
     to: PublishingContext, name: str, version: PublishedVersion, read: Callable[[RunReader], Awaitable[T]]
 ) -> T:
     """Call `read` with the step of `version`. Raises Gone or NotFound if that has expired."""

@@ -57,7 +57,7 @@ def _is_rebuilt(servers: Sequence[str], own: status.NodeReport) -> bool:
         return False
     try:
         view = Admin(servers, 5.0).members()
-    except (AdminError, Refusal):
+    except AdminError, Refusal:
         return False
     expected = {(group.group, one.replica) for group in view.groups for one in group.members if one.node == own.node}
     held = {(group.group, group.replica) for group in own.groups}

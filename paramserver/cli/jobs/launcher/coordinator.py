@@ -63,7 +63,7 @@ class Connection:
             return [json.loads(line) for line in lines]
         except BlockingIOError:
             return []
-        except (OSError, ValueError, RecursionError):
+        except OSError, ValueError, RecursionError:
             self.lost = True
             return []
 

@@ -22,7 +22,7 @@ class WorkerMemory:
         try:
             for _ in range(1 + SLOTS * workers):
                 self._files.append(os.memfd_create("paramserver-run"))
-        except (OSError, AttributeError):  # The workers then make no local copies.
+        except OSError, AttributeError:  # The workers then make no local copies.
             self.close()
         self.paths = ",".join(f"/proc/{os.getpid()}/fd/{one}" for one in self._files)
 

@@ -156,7 +156,7 @@ class LocalServers:
             found = json.loads((self._directory / STATE_FILE).read_bytes())
             state = _State(bytes.fromhex(found["token"]).hex(), tuple(found["ports"]), found["bootstrapped"])
             valid = len(state.token) == 32 and all(type(port) is int and 0 < port < 65536 for port in state.ports)
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             valid = False
         if not valid or len(set(state.ports)) != NODES:
             raise self._rejected(f"{STATE_FILE} is corrupt", "restore that file, or choose a new directory")

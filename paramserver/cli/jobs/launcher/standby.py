@@ -181,7 +181,7 @@ class Starter:
             self._control.settimeout(FORK_TIMEOUT_S)
             pid = self.standby.pid if self._busy else int(self._control.recv(64).partition(b"\0")[2])
             self._control.setblocking(False)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._lose_standby("did not respond")
             return None
         self._deaths = 0

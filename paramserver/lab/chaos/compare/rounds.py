@@ -4,18 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from paramserver.lab.chaos.run import ChaosOptions
 
-T = TypeVar("T")
 NO_SYNC = "replicated"
 """The durability with which a server acknowledges an update without waiting for its disk."""
 UNREPLICATED_S = 2.0
 """The least time for which an unreplicated run measures the steps."""
 
 
-def alternating(settings: Sequence[T], rounds: int) -> Iterator[tuple[int, T]]:
+def alternating[T](settings: Sequence[T], rounds: int) -> Iterator[tuple[int, T]]:
     """Yield (round, setting). Every other round is reversed, so that a drift of the machine favors no setting."""
     for number in range(rounds):
         yield from ((number, one) for one in (reversed(settings) if number % 2 else settings))

@@ -10,7 +10,6 @@ from __future__ import annotations
 import random
 from dataclasses import dataclass, replace
 from enum import Enum
-from typing import TypeVar
 
 from paramserver.consensus.core.interface import NodeId
 from paramserver.consensus.core.replica.config import RaftConfig
@@ -33,8 +32,6 @@ AMPLE_BYTES = 1 << 40
 STATE_PER_WEIGHT = 2
 """A snapshot of a model that is trained with plain SGD holds the current and the previous weights."""
 SCALED_PERIODS = ("judge_ms", "prefer_after_ms", "catch_up_ms", "busy_stall_ms", "snapshot_retry_ms")
-
-Options = TypeVar("Options", RuntimeOptions, RaftConfig, WalOptions)
 
 
 class Impairment(Enum):
@@ -97,7 +94,7 @@ class Scenario:
         return ", ".join(f"{name} {getattr(self, name)}" for name in self.__slots__)
 
 
-def scaled_sizes(options: Options) -> Options:
+def scaled_sizes[Options: (RuntimeOptions, RaftConfig, WalOptions)](options: Options) -> Options:
     """Return the options with every size divided by `SIZE_SCALE`."""
     sizes = [name for name in options.__slots__ if "_bytes" in name]
     return replace(options, **{name: getattr(options, name) // SIZE_SCALE for name in sizes})

@@ -214,7 +214,8 @@ class Operators:
         self._job.switch_to_stream(source)
 
         def work(client: SimulatedClient) -> None:
-            arguments = counter.redeclaration(self._stage.story, client.describe(NAME).spec) | {"ranks": ranks}
+            arguments = counter.redeclaration(self._stage.story, client.describe(NAME).spec)
+            arguments["ranks"] = ranks
             client.model(NAME, **arguments, change=paramserver.Change(ranks=ranks), timeout=COMMAND_TIMEOUT_S)
 
         self._start_without_job(f"sets ranks={ranks}", "jobs resized", work, source)

@@ -74,7 +74,7 @@ def lose_quorum_later(stage: Stage, servers: Servers, source: random.Random) -> 
         with stage.client("a new reader") as client:
             model = _opened(client)
             read(stage, model, client.name, level, dense=dense, timeout_s=OPENING_S, due_s=due_s)
-    except (DeadlineExceeded, Unavailable):
+    except DeadlineExceeded, Unavailable:
         stage.waive("the choice of a replica without a quorum, because the read failed")
     else:
         stage.reach("reads beside a replica that lags")

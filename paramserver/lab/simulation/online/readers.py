@@ -107,7 +107,7 @@ class ReaderProcess:
         dense, began_s = stage.story.has_dense and self._random.random() < 0.3, stage.now_s
         try:
             read(stage, model, name, level, dense=dense, timeout_s=self._reader.timeout_s)
-        except (DeadlineExceeded, Unavailable):
+        except DeadlineExceeded, Unavailable:
             stage.reach("reads that fail")
             if level in WITHOUT_LEADER:
                 self._check_failover(began_s)

@@ -24,7 +24,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import TypeVar
 
 from paramserver.common.conditions import Condition
 from paramserver.common.errors import Reason, Refusal
@@ -37,8 +36,6 @@ from paramserver.server.catalogue.machine import CatalogueMachine
 from paramserver.server.catalogue.placement.observations import NodeClient, ObservedGroup
 from paramserver.server.catalogue.reconciler import ShardReconciler
 from paramserver.server.catalogue.state import AccessToken, ModelId, ModelRecord, PinStage, SessionId
-
-T = TypeVar("T")
 
 STILL_S = 4.0
 """The time limit for the pause. After it, the cut fails and training resumes."""
@@ -190,7 +187,7 @@ def _check_free(models: Mapping[ModelId, ModelRecord], session: SessionId) -> No
             )
 
 
-async def _all(calls: Iterable[Awaitable[T]]) -> list[T]:
+async def _all[T](calls: Iterable[Awaitable[T]]) -> list[T]:
     """Wait for all calls to finish, and then return their results or raise the first error."""
     results = await asyncio.gather(*calls, return_exceptions=True)
     for one in results:

@@ -74,7 +74,7 @@ class DirectRows:
                     confirmed = await self._freshness.confirm_all(groups)
             await self._pace.turn()
             return self._read(read, lookup, progress, attempts, confirmed)
-        except (Refusal, TimeoutError):
+        except Refusal, TimeoutError:
             return None
 
     def _read(

@@ -277,7 +277,9 @@ def has_reached(block: BlockVersion, min_version: int, min_clocks: tuple[int, ..
     """Return whether a block has at least this version and, if clocks are given, that many pushes of each rank."""
     if block.version < min_version:
         return False
-    return not min_clocks or (len(min_clocks) == len(block.clocks) and all(map(operator.le, min_clocks, block.clocks)))
+    return not min_clocks or (
+        len(min_clocks) == len(block.clocks) and all(map(operator.le, min_clocks, block.clocks, strict=False))
+    )
 
 
 def unknown_model(group: int, model: int, generation: int, *, field: str = "model") -> Refusal:

@@ -345,12 +345,12 @@ class Host:
         return [log_entry.term for log_entry in entries if log_entry is not None]
 
 
-def of(kind: type[M], messages: Iterable[AnyMessage], *, to: int | None = None) -> list[M]:
+def of[M: Message](kind: type[M], messages: Iterable[AnyMessage], *, to: int | None = None) -> list[M]:
     """Return the messages of type `kind`, optionally only those addressed to `to`."""
     return [message for message in messages if isinstance(message, kind) and to in (None, message.to)]
 
 
-def only(kind: type[M], messages: Iterable[AnyMessage], *, to: int | None = None) -> M:
+def only[M: Message](kind: type[M], messages: Iterable[AnyMessage], *, to: int | None = None) -> M:
     """Return the single message of type `kind`. Fail if there is not exactly one."""
     matching = of(kind, messages, to=to)
     if len(matching) != 1:
@@ -446,7 +446,7 @@ def offer(
     return host.message(SnapshotOffer, sender=sender, term=term, incarnation=incarnation, meta=snapshot)
 
 
-def resend(message: M, **changes: Any) -> M:
+def resend[M: Message](message: M, **changes: Any) -> M:
     return replace(message, **changes)
 
 

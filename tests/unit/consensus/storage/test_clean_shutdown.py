@@ -237,7 +237,7 @@ def start_with_fault(disk: MemoryFileSystem, fault: str, call: int) -> bool:
         disk.faults.capacity_bytes = disk.used_bytes() + call * 4096
     try:
         open_log(disk, DATA_DIRECTORY, IDENTITY, OPTIONS, replicated=True)
-    except (PowerLost, StorageFailed, StorageFull):
+    except PowerLost, StorageFailed, StorageFull:
         pass
     fired = disk.faults.fired
     disk.faults = FaultPlan()

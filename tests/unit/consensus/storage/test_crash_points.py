@@ -67,7 +67,7 @@ def error_at(call: int, name: str, number: int = errno.EIO) -> bool:
     disk.faults.fail_call, disk.faults.fail_errno = call, number
     try:
         run(model, SCENARIOS[name])
-    except (StorageFailed, StorageFull):
+    except StorageFailed, StorageFull:
         pass
     if disk.faults.calls < call:
         return False

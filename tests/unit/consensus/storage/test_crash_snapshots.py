@@ -106,7 +106,7 @@ def fail_and_resume(
     arm(disk, call)
     try:
         run_scenario(disk, acknowledged)
-    except (PowerLost, StorageFailed, StorageFull):
+    except PowerLost, StorageFailed, StorageFull:
         pass
     reached = disk.faults.calls >= call
     end(disk)

@@ -184,7 +184,7 @@ def test_completed_identity_updates_survive_fault_at_every_call(fault: str) -> N
             for incarnation in (4, 5):
                 identity.meet(3, bytes([3]) * 16, incarnation, b"life")
                 met = incarnation
-        except (PowerLost, StorageFailed):
+        except PowerLost, StorageFailed:
             pass
         fired = disk.faults.fired
         disk.crash(random.Random(call))

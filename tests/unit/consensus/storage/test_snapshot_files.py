@@ -283,7 +283,7 @@ def test_snapshot_contents_match_recorded_index_after_any_fault(fault: str) -> N
                 durable = index
                 wal.release(1, index + 1)
                 files.delete_older(1, snapshot(index).snapshot_id)
-        except (PowerLost, StorageFailed):
+        except PowerLost, StorageFailed:
             pass
         fired = disk.faults.fired
         disk.crash(random.Random(call))

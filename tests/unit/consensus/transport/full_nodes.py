@@ -108,7 +108,7 @@ class FullCluster:
         self.members = addresses(count)
         self.nodes: dict[NodeId, FullNode] = {}
 
-    async def __aenter__(self) -> "FullCluster":
+    async def __aenter__(self) -> FullCluster:
         for node in self.members:
             self.nodes[node] = FullNode(node, self.members, self.data_directory, self.options)
         await asyncio.gather(*(node.start() for node in self.nodes.values()))

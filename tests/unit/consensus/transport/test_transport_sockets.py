@@ -77,7 +77,7 @@ class Raw:
         except ConnectionResetError:
             pass
 
-    async def accepted(self, hello: PeerHello = GOOD) -> "Raw":
+    async def accepted(self, hello: PeerHello = GOOD) -> Raw:
         """Send a hello, and assert that the node accepts it."""
         await self.send_bytes(wire.encode_hello(hello))
         assert await self.verdict() == ""

@@ -114,7 +114,7 @@ class World:
 
     def pull(
         self, *, blocks: tuple[int, ...] = (0,), version: int = 0, time_left_s: float | None = None, **how: Any
-    ) -> AsyncGenerator[BlockFrame, None]:
+    ) -> AsyncGenerator[BlockFrame]:
         wanted = PullRequirement(
             group=GROUP, model=1, generation=1, placement_epoch=1, blocks=blocks, version=version, exact=False, **how
         )

@@ -118,7 +118,7 @@ class Puller:
 
     pulls = 0
 
-    async def frames(self, _: Any, __: float | None) -> AsyncGenerator[BlockFrame, None]:
+    async def frames(self, _: Any, __: float | None) -> AsyncGenerator[BlockFrame]:
         yield BlockFrame(block=0, step=0, version=1, status=BlockStatus.VALUE, payload=weights())
 
 

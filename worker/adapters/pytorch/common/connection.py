@@ -13,7 +13,6 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from paramserver.errors import RankTaken
 from paramserver.worker.api.client.client import Client, connect
@@ -22,7 +21,6 @@ from paramserver.worker.transport.retry import TIMEOUT_S, Backoff, BackoffOption
 
 log = logging.getLogger("paramserver")
 
-T = TypeVar("T")
 
 _BACKOFF = BackoffOptions(first_ms=125, most_ms=250)
 _EXPIRY_S = 10.0
@@ -70,7 +68,7 @@ class OptimizerClient:
             self._owned = False
 
 
-def once_free(open_model: Callable[[], T]) -> T:
+def once_free[T](open_model: Callable[[], T]) -> T:
     """Call `open_model`, and retry until the lease of the rank's previous holder has expired.
 
     Raises:

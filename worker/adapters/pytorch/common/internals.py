@@ -10,17 +10,15 @@ from collections.abc import Callable, Iterator
 from datetime import timedelta
 from functools import partial
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 OPTIMIZER_FLAGS = ("_opt_called", "_step_count", "_warned_capturable_if_run_uncaptured")
 """The attributes that PyTorch adds to an optimizer after its construction."""
 
 
-def uncompiled(function: F) -> F:
+def uncompiled[F: Callable[..., Any]](function: F) -> F:
     """Like `torch.compiler.disable`, but import the compiler only in the first call."""
     return torch._disable_dynamo(function)  # type: ignore[attr-defined, return-value, unused-ignore]
 

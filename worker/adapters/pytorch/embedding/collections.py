@@ -131,7 +131,7 @@ class _Collection(torch.nn.Module):
                 if len(group) == 1
                 else {key: one for key, one in options.items() if not isinstance(one, Mapping)}
             )
-            sized = {"max_rows": sum(one.num_embeddings for one in group)} | _seeded(common, name)
+            sized: dict[str, Any] = {"max_rows": sum(one.num_embeddings for one in group)} | _seeded(common, name)
             sized["padding_idx"] = None if self._pooling else paddings.get(name)
             self._modules[name] = stored = Embedding(None, dim, device=device, **sized)
             stored._members = members

@@ -113,7 +113,8 @@ class TableModule(torch.nn.Module):
             )
         if num_embeddings is None and options.get("max_rows") is None:
             raise InvalidArgument("num_embeddings is None and max_rows is missing", "pass max_rows= to limit the table")
-        self._options = {"max_rows": num_embeddings} | {key: one for key, one in options.items() if one is not None}
+        given = {key: one for key, one in options.items() if one is not None}
+        self._options: dict[str, Any] = {"max_rows": num_embeddings} | given
         self.optimizer: RowOptimizer | None = self._options.pop("optimizer", None)
         self.num_embeddings, self.embedding_dim = num_embeddings, embedding_dim
         self._counted = self._spec(self.optimizer or sgd(0.0)).counted

@@ -12,7 +12,7 @@ import pickle
 import random
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -20,11 +20,10 @@ import torch
 from paramserver.errors import InvalidArgument
 from paramserver.worker.adapters.pytorch.embedding.collections import _Collection
 
-T = TypeVar("T")
 _BATCH, _RANDOM = "paramserver.batch", "paramserver.random"
 
 
-def prefetch_rows(loader: T, module: torch.nn.Module, features: Callable[[Any], Any] | None = None) -> T:
+def prefetch_rows[T](loader: T, module: torch.nn.Module, features: Callable[[Any], Any] | None = None) -> T:
     """Make each step also return the rows of the loader's next batch. Call this before you iterate over the loader.
 
     A tracked loader still resumes exactly, unless its data set draws from a generator that is tracked separately.

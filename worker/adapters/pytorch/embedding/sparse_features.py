@@ -63,7 +63,7 @@ def _jagged(batch: Any) -> dict[str, Feature]:
     counts = lengths.sum(axis=1)
     split = [None] * len(names) if weights is None else weights.split(counts.tolist())
     parts = [keys[start:stop] for start, stop in pairwise([0, *counts.cumsum().tolist()])]
-    return dict(zip(names, map(Feature, parts, lengths, split), strict=True))
+    return dict(zip(names, map(Feature, parts, lengths, split, strict=False), strict=True))
 
 
 def _checked(what: str, keys: Any, lengths: Any, weights: Any = None) -> Feature:

@@ -48,7 +48,7 @@ class Originals:
 
     def groups(self) -> list[dict[str, Any]]:
         """Return the wrapper's list, after copying groups that were replaced in it or in an original to the other."""
-        if len(self._groups) != len(self._seen) or not all(map(operator.is_, self._groups, self._seen)):
+        if len(self._groups) != len(self._seen) or not all(map(operator.is_, self._groups, self._seen, strict=False)):
             rest = list(self._groups)
             for one in self.members:
                 count = len(rest if one is self.members[-1] else one.param_groups)

@@ -42,7 +42,7 @@ def resized(loader: LoaderState, state: State, ranks: int, rank: int) -> State:
     if stored := state.facts["pass"]:
         before, origin = _setup(loader, state.facts) | {"ranks": ranks}, stored["origin"]
         position = _position(stored["position"], before, loader.setup)
-        random = {key: origin.get(key, {}) if rank < ranks else {} for key in ("created", "first")}
+        random: dict[str, Any] = {key: origin.get(key, {}) if rank < ranks else {} for key in ("created", "first")}
         origin = {"epoch": origin["epoch"], "shuffling": _portable(origin.get("shuffling", {})), **random}
         facts["pass"] = {"position": position, "origin": origin, "state": None, "adapted": True}
         if not rank:

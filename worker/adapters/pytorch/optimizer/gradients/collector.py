@@ -269,7 +269,7 @@ class GradientCollector:
         try:
             self._sent_with = self._settings.current()
             return steps.result(steps.begin(None, self._out, *self._hyperparameters(), hold=True))
-        except (InvalidArgument, FailedPrecondition):
+        except InvalidArgument, FailedPrecondition:
             return None
 
     def plan(self) -> Any:

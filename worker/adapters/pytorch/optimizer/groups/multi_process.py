@@ -363,7 +363,7 @@ def _check_equal(groups: Sequence[list[str]], present: Sequence[list[str]]) -> N
 def _from_pairs(pairs: Any) -> torch.nn.Module:
     try:
         return module_of((name.removeprefix("module."), tensor) for name, tensor in pairs)
-    except (TypeError, ValueError, AttributeError):
+    except TypeError, ValueError, AttributeError:
         raise InvalidArgument("named_parameters", "expected the module, or net.named_parameters()") from None
 
 

@@ -298,7 +298,7 @@ def checked(
     """Validate the parameters and return them by name. Raises InvalidArgument with a list of all problems."""
     try:
         found = [(name, parameter) for name, parameter in named_parameters]
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise unnamed or InvalidArgument("named_parameters", EXPECTED) from None
     problems = []
     for name, parameter in found:

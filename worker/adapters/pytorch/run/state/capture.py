@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -27,7 +27,6 @@ from paramserver.worker.publish.contents import Bytes
 from paramserver.worker.publish.runs.manifest import Division, SeparatedDivision, StoredTensor
 from paramserver.worker.tracking import TENSOR, ObjectState, State, Stateful, replace_tensors, tensors_in
 
-K = TypeVar("K")
 Memory = Callable[[int, int, "torch.device | None"], "torch.Tensor | None"]
 """Returns memory for a share, given its size, the largest rank's size, and the GPU. None skips the copy."""
 
@@ -35,7 +34,7 @@ _KEPT = "nothing was stored, and the previous version is kept"
 _LARGE_BYTES = 1 << 18
 
 
-def _on_host(vectors: Mapping[K, torch.Tensor]) -> dict[K, torch.Tensor]:
+def _on_host[K](vectors: Mapping[K, torch.Tensor]) -> dict[K, torch.Tensor]:
     """Copy small vectors of one type to the CPU, with one wait per device."""
     found: dict[K, torch.Tensor] = {}
     for device in {one.device for one in vectors.values()}:
@@ -44,7 +43,7 @@ def _on_host(vectors: Mapping[K, torch.Tensor]) -> dict[K, torch.Tensor]:
     return found
 
 
-def blob_keys(tensors: Mapping[K, torch.Tensor]) -> dict[K, str]:
+def blob_keys[K](tensors: Mapping[K, torch.Tensor]) -> dict[K, str]:
     """Return a key for the contents of this rank's part of each tensor."""
     parts: dict[Any, torch.Tensor] = {key: local_part(one) for key, one in tensors.items()}
     found: dict[Any, Any] = fingerprints({key: one for key, one in parts.items() if one.numel()})
@@ -254,7 +253,7 @@ def _untrained(module: Stateful) -> dict[str, torch.Tensor]:
 
 
 @torch.no_grad()
-def _non_finite(tensors: Mapping[K, torch.Tensor]) -> list[K]:
+def _non_finite[K](tensors: Mapping[K, torch.Tensor]) -> list[K]:
     parts = {key: local_part(one) for key, one in tensors.items() if one.layout is torch.strided and one.itemsize > 1}
     real = {key: torch.view_as_real(one.resolve_conj()) if one.is_complex() else one for key, one in parts.items()}
     # A sum needs no temporary tensor. It can also overflow, so the elements of a suspect tensor are then checked.

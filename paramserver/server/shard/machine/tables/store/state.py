@@ -6,7 +6,7 @@ import struct
 from collections.abc import Iterable
 from dataclasses import field, fields
 from operator import attrgetter
-from typing import Any, NamedTuple, TypeAlias, TypeVar, cast
+from typing import Any, NamedTuple, TypeAlias, cast
 
 import numpy as np
 import numpy.typing as npt
@@ -94,10 +94,7 @@ class OldWeights(NamedTuple):
     weights: Flat
 
 
-Old = TypeVar("Old", OldRows, OldWeights)
-
-
-def without(records: Iterable[Old], hashes: Hashes) -> list[Old]:
+def without[Old: (OldRows, OldWeights)](records: Iterable[Old], hashes: Hashes) -> list[Old]:
     """Return the records without the rows of these keys."""
     return [
         type(old)(*(cast(Any, column)[kept] for column in old))
