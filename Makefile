@@ -177,7 +177,7 @@ cupy-pytest = export OMP_NUM_THREADS=1; $(1) -m pytest -o testpaths='$(CUPY_TEST
 test-gpu: $(CUPY_ENV) ## Test with the real CuPy, on a GPU or else on a software device; GPU_PYTHON selects a Python for a GPU
 	@$(call cupy-pytest,$(WITH_CUPY),cupy and not long)
 
-test-versions: kernels ## Test the oldest and newest frameworks, installed with pip, conda and uv
+test-versions: kernels ## Test the oldest and newest frameworks, installed with pip and uv
 	@tools/test_versions.sh $(ARGS)
 
 test-browser: install ## Test the monitoring page in Chromium, which must be installed

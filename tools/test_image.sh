@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds deploy/Containerfile with podman, in a private image store under the given directory. Also extracts the
 # previous release into that directory, and builds its image.
-# The base images are Debian with its own Python, from debootstrap. The build therefore needs no registry.
+# The base images are Debian from debootstrap, with conda-forge's Python. The build therefore needs no registry.
 set -eu
 cd "$(dirname "$0")/.."
 STORE=$1
@@ -24,21 +24,25 @@ runtime = "runc"
 cgroup_manager = "cgroupfs"
 events_logger = "none"
 END
-BASE=docker.io/library/python:3.15
-import() { tar -C "$root" --exclude=./var/cache/apt --exclude=./var/lib/apt/lists -c . | podman import -q --change 'ENV PATH=/usr/sbin:/usr/bin' - "$1"; }
+BASE=docker.io/library/python:3.14
+import() { tar -C "$root" --exclude=./var/cache/apt --exclude=./var/lib/apt/lists -c . | podman import -q --change 'ENV PATH=/usr/local/bin:/usr/sbin:/usr/bin' - "$1"; }
 build() { podman build -q --pull-never --network host --ulimit nofile=4096:4096 --ulimit nproc=4096:4096 "$@"; }
 release() { (cd "$1" && build --ignorefile deploy/Containerfile.dockerignore -t "$2" -f deploy/Containerfile .); }
 derive() { mkdir -p "$STORE/empty" && printf '%s\n' "${@:2}" | build -t "$1" -f - "$STORE/empty"; }
 
 if ! podman image exists $BASE; then
     root=$(mktemp -d) && chmod 755 "$root"
-    debootstrap --variant=minbase --include=python-is-python3,python3-venv bookworm "$root" > /dev/null
+    debootstrap --variant=minbase bookworm "$root" > /dev/null
+    rm -r "$root/usr/local"
+    micromamba create -qy -p "$root/usr/local" --relocate-prefix /usr/local --override-channels -c conda-forge python=3.14 pip
     import $BASE-slim
-    DEBIAN_FRONTEND=noninteractive chroot "$root" apt-get install -y -qq --no-install-recommends libpython3-dev gcc libc6-dev > /dev/null
+    DEBIAN_FRONTEND=noninteractive chroot "$root" apt-get install -y -qq --no-install-recommends gcc libc6-dev > /dev/null
     cp /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/" # so that pip trusts the same package index as this machine
     import $BASE
     rm -rf --one-file-system "$root"
 fi
+# The previous release builds on Python 3.12, and also runs on this one.
+for suffix in "" -slim; do podman tag $BASE$suffix docker.io/library/python:3.12$suffix; done
 # Kubernetes looks for an image without a registry under docker.io/library.
 LIBRARY=docker.io/library
 mkdir -p "$STORE/$PREVIOUS"

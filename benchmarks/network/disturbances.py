@@ -34,7 +34,6 @@ def old_release() -> Iterator[Mapping[str, str]]:
     """Yield the environment variables that make a process run the previous release."""
     with tempfile.TemporaryDirectory() as directory:
         with tarfile.open(ROOT / f"tests/compat/release-{COMMIT}.tar.xz") as stored:
-            stored.extraction_filter = getattr(tarfile, "data_filter", None)  # Python 3.11.2 has no filters.
             stored.extractall(directory)
         yield {"PYTHONPATH": f"{directory}:{ROOT}", "PYTHONSAFEPATH": "1"}
 

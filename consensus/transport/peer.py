@@ -177,7 +177,6 @@ class PeerLink:
 
     async def _pause(self, pause_ms: int) -> None:
         """Wait until the next attempt is due, or the peer connects to this node."""
-        # Avoid `wait_for`. In Python 3.11 it can ignore a cancellation that coincides with the event.
         try:
             async with asyncio.timeout(pause_ms / 1000):
                 await self._sign_of_life.wait()

@@ -12,7 +12,6 @@ from __future__ import annotations
 import argparse
 import math
 import os
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -119,8 +118,6 @@ class _Extend(argparse.Action):
 
 def add(parser: argparse.ArgumentParser, flags: Sequence[Flag]) -> None:
     """Register the flags with argparse, which will store their values as unconverted strings."""
-    # As in Python 3.14, a word that begins like a negative number is a value, such as the list `-5,-7`.
-    vars(parser)["_negative_number_matcher"] = re.compile(r"-\.?\d")
     titles = dict.fromkeys(flag.section for flag in flags if flag.section)
     sections = {title: parser.add_argument_group(title) for title in titles}
     for flag in flags:

@@ -22,7 +22,6 @@ from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.adapters.pytorch.optimizer.api import DistributedOptimizer
 from paramserver.worker.adapters.pytorch.run.api import Run
 from paramserver.worker.adapters.pytorch.run.store.slots import Buffer
-from paramserver.worker.adapters.versions import release
 
 STEPS = 4
 LAYERS, WIDTH = 5, 1024
@@ -51,8 +50,7 @@ CASES = (
 def check(device: torch.device) -> Iterator[tuple[str, str]]:
     """Yield the name of each case and its problem, which is empty if it passed. Raises ProcessError."""
     cases: dict[str, Callable[..., str]] = {case.name: functools.partial(_run, case) for case in CASES}
-    if release(torch.__version__) >= (2, 9):
-        cases["Run"] = _resume
+    cases["Run"] = _resume
     with Cluster(1, options=ServerOptions(private=True)) as cluster:
         for number, (name, run) in enumerate(cases.items()):
             try:

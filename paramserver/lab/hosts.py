@@ -10,12 +10,11 @@ anonymous, so the kernel removes them when this process and its children exit, e
 
 from __future__ import annotations
 
-import ctypes
 import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Self
@@ -30,7 +29,6 @@ BURST_BYTES = 128 << 10
 """The burst size of a rate-limited link. It holds two of the largest packets that TCP passes to a device."""
 QUEUE_MS = 50
 """A rate-limited link drops a packet that would have to wait in its queue for longer than this."""
-_CLONE_NEWNET = 0x40000000
 _PACKAGES = {"ip": "iproute2", "tc": "iproute2", "nft": "nftables", "nsenter": "util-linux"}
 
 
@@ -116,11 +114,11 @@ class Hosts:
         """
         home = os.open("/proc/thread-self/ns/net", os.O_RDONLY)
         try:
-            _call("setns", self._namespace(host), _CLONE_NEWNET)
+            os.setns(self._namespace(host), os.CLONE_NEWNET)
             try:
                 yield
             finally:
-                _call("setns", home, _CLONE_NEWNET)
+                os.setns(home, os.CLONE_NEWNET)
         finally:
             os.close(home)
 
@@ -224,18 +222,11 @@ def _path(tool: str) -> str:
     return found
 
 
-def _call(name: str, *arguments: int) -> None:
-    """Call a libc function. `os.unshare` and `os.setns` would need Python 3.12."""
-    function: Callable[..., int] = getattr(ctypes.CDLL(None, use_errno=True), name)
-    if function(*arguments):
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-
-
 def _new_namespace() -> int:
     """Create a network namespace, and return a file descriptor that keeps it alive."""
 
     def create() -> int:
-        _call("unshare", _CLONE_NEWNET)
+        os.unshare(os.CLONE_NEWNET)
         return os.open("/proc/thread-self/ns/net", os.O_RDONLY)
 
     if sys.platform != "linux":

@@ -6,7 +6,7 @@ repeats the read in C, and calls for little data keep the GIL.
 `ssl` does not expose a connection's OpenSSL object, so this module reads that pointer from CPython's object. If the
 object's layout is unknown, the connection uses `ssl` alone.
 
-Kernel TLS would need a kernel module and Python 3.12. A loop in the C extension would need the same pointer, and would
+Kernel TLS would need a kernel module. A loop in the C extension would need the same pointer, and would
 not help installations without a compiler. The OpenSSL inside `cryptography` has only private bindings.
 """
 

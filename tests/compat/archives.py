@@ -14,8 +14,6 @@ STORED_FLAGS = ("--groups", "2", "--segment-bytes", str(1 << 20))
 
 def unpack(archive, directory):
     with tarfile.open(archive) as stored:
-        # Filters exist from Python 3.11.4, and Debian 12 has 3.11.2.
-        stored.extraction_filter = getattr(tarfile, "data_filter", None)
         stored.extractall(directory)
 
 

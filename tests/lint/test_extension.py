@@ -50,11 +50,6 @@ def test_a_binary_that_cannot_be_loaded_falls_back(sources: Path) -> None:
     assert "cannot be loaded" in problem
 
 
-def test_the_sources_avoid_macros_that_depend_on_the_building_python() -> None:
-    """The headers of Python 3.12 and 3.13 return singletons without a reference, which aborts Python 3.11."""
-    assert [path.name for path in build.DIRECTORY.glob("*.[ch]") if "Py_RETURN_" in path.read_text()] == []
-
-
 def test_kernel_setting_accepts_numpy_and_reports_unknown_values() -> None:
     assert kernels.load("numpy") == (None, "")
     assert "set it to one of auto, numpy" in kernels.load("off")[1]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import importlib
 import re
 
-OLDEST = {"torch": "2.2", "transformers": "5.19", "accelerate": "1.15", "lightning": "2.6"}
+OLDEST = {"torch": "2.9", "transformers": "5.19", "accelerate": "1.15", "lightning": "2.6"}
 """The same lower limits as in the extras of pyproject.toml."""
 
 
@@ -14,10 +14,10 @@ def release(version: str) -> tuple[int, ...]:
     return tuple(map(int, re.findall(r"\d+", version)[:2]))
 
 
-def require(feature: str, *packages: str, oldest: str = "") -> None:
-    """Raise ImportError if a package is missing, or older than `oldest` or its entry in `OLDEST`."""
+def require(feature: str, *packages: str) -> None:
+    """Raise ImportError if a package is missing, or older than its entry in `OLDEST`."""
     for package in packages:
-        found, needed = str(getattr(importlib.import_module(package), "__version__", "")), oldest or OLDEST[package]
+        found, needed = str(getattr(importlib.import_module(package), "__version__", "")), OLDEST[package]
         if found and release(found) < release(needed):
             raise ImportError(
                 f"{feature} needs {package} {needed} or later, but {found} is installed; "

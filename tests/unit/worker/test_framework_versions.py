@@ -23,14 +23,16 @@ def test_an_old_pytorch_is_named_before_anything_else_fails(tmp_path, module):
     command, environment = [sys.executable, "-c", f"import paramserver.{module}"], {"PYTHONPATH": f"{tmp_path}:{ROOT}"}
     error = subprocess.run(command, env=os.environ | environment, capture_output=True, text=True).stderr
     assert error.count("Traceback") == 1
-    assert f"paramserver.{module} needs torch 2.2 or later, but 2.1.2+cu118 is installed" in error
+    assert f"paramserver.{module} needs torch 2.9 or later, but 2.1.2+cu118 is installed" in error
 
 
 def test_versions_are_compared_as_numbers(monkeypatch):
     monkeypatch.setitem(sys.modules, "library", types.SimpleNamespace(__version__="2.10.0a0+git"))
-    versions.require("this", "library", oldest="2.9")
+    monkeypatch.setitem(versions.OLDEST, "library", "2.9")
+    versions.require("this", "library")
+    versions.OLDEST["library"] = "2.11"
     with pytest.raises(ImportError, match=r"library 2\.11 or later"):
-        versions.require("this", "library", oldest="2.11")
+        versions.require("this", "library")
 
 
 def test_extras_require_the_oldest_supported_versions_without_caps():

@@ -71,15 +71,6 @@ def test_every_invalid_argument_is_rejected_before_anything_is_written(native: A
             getattr(native, function)(*arguments)
 
 
-def test_calls_do_not_decrement_the_reference_count_of_none(native: Any) -> None:
-    """On Python 3.11, None is not immortal. `make test-wheels` runs this on the binaries of later Pythons."""
-    for function, arguments in valid_calls(np.random.default_rng(0), 64):
-        before = sys.getrefcount(None)
-        for _ in range(200):
-            getattr(native, function)(*arguments)
-        assert sys.getrefcount(None) > before - 100, function
-
-
 def test_read_only_memory_is_not_written(native: Any) -> None:
     with pytest.raises(BufferError):
         native.decode(Codec.BF16, bytes(2), bytes(4))

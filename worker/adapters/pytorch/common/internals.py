@@ -220,12 +220,6 @@ def put_tensor(module: torch.nn.Module, attribute: str, tensor: torch.Tensor) ->
     tensors[attribute] = tensor
 
 
-def before_loading(module: torch.nn.Module, hook: Callable[..., None]) -> Any:
-    """Call `register_load_state_dict_pre_hook`, which is public only since PyTorch 2.5."""
-    public = getattr(module, "register_load_state_dict_pre_hook", None)
-    return public(hook) if public else module._register_load_state_dict_pre_hook(hook, with_module=True)
-
-
 def mark_stepped(optimizer: Any) -> None:
     """Keep a scheduler from warning that `step()` was never called."""
     optimizer._opt_called = True

@@ -16,7 +16,6 @@ import torch
 from paramserver.common.checksum import digest
 from paramserver.errors import FailedPrecondition, InvalidArgument
 from paramserver.worker.adapters.local_steps.replica import TensorEntry, TensorRole
-from paramserver.worker.adapters.pytorch.common import internals
 from paramserver.worker.adapters.pytorch.common.exchange import ShareExchange
 from paramserver.worker.adapters.pytorch.common.fingerprint import Fingerprint, differing, fingerprints
 from paramserver.worker.adapters.pytorch.common.module_tensors import DTYPES, ModuleTensors
@@ -125,7 +124,7 @@ class Watch:
         self._loaded = False
         self._remember()
         modules = tensors.module.modules()
-        self._hooks = [internals.before_loading(module, self._loading) for module in modules]
+        self._hooks = [module.register_load_state_dict_pre_hook(self._loading) for module in modules]
 
     def _loading(self, *_: Any) -> None:
         self._loaded = True

@@ -32,8 +32,7 @@ def random_state() -> dict[str, Any]:
     """Return the state of the CPU generators, and of every device of each initialized accelerator type."""
     state = host_random_state() | {"cuda": torch.cuda.get_rng_state() if torch.cuda.is_initialized() else None}
     devices = {}
-    # Before PyTorch 2.7, `torch.accelerator` is missing, or raises on a machine without an accelerator.
-    accelerator = torch.accelerator.current_accelerator() if torch.__version__ >= "2.7" else None
+    accelerator = torch.accelerator.current_accelerator()
     for kind in sorted({"cuda", getattr(accelerator, "type", "cuda")}):
         module = getattr(torch, kind)
         if getattr(module, "is_initialized", module.is_available)():  # MPS has no `is_initialized`.

@@ -82,8 +82,7 @@ class Boundary:
         if self.signaled or self._abandoned or self._training is None:
             return self.signaled or self._abandoned
         frame, step = self._training
-        # The garbage collector tracks a frame only after its function has ended. Do not search the stacks of other
-        # threads instead: Python 3.11 crashes or deadlocks if a collection lets them continue during the search.
+        # The garbage collector tracks a frame only after its function has ended.
         running = not gc.is_tracked(frame)
         return not (running or _instruction(frame).startswith(_RETURNS) or _exited_after_loop(frame, step))
 

@@ -18,8 +18,7 @@ from paramserver.worker.adapters.pytorch.resume.variables import contents
 from paramserver.worker.api.model.model import Model, steps_of
 from paramserver.worker.tracking import has_state_dict
 
-_SCALER: Any = getattr(torch.amp, "GradScaler", None) or torch.cuda.amp.GradScaler  # PyTorch 2.2 has only the latter.
-_WITHOUT_POSITION = (*GENERATORS, LRScheduler, _SCALER, torch.nn.Module, torch.utils.data.DataLoader)
+_WITHOUT_POSITION = (*GENERATORS, LRScheduler, torch.amp.GradScaler, torch.nn.Module, torch.utils.data.DataLoader)
 
 
 class Missing(NamedTuple):

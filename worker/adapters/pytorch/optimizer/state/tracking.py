@@ -182,8 +182,7 @@ class Tracker(RecordFinder):
 
     def scalers(self) -> list[Any]:
         targets = (one.target for state in self._states for one in state.objects.values())
-        kind = getattr(torch.amp, "GradScaler", None) or torch.cuda.amp.GradScaler  # PyTorch 2.2 has only the latter.
-        return [target for target in targets if isinstance(target, kind)]
+        return [target for target in targets if isinstance(target, torch.amp.GradScaler)]
 
     def close(self) -> None:
         self.state.close()

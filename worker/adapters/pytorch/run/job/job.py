@@ -30,7 +30,6 @@ from paramserver.worker.adapters.pytorch.run.state.witness import Witness
 from paramserver.worker.adapters.pytorch.run.store.slots import leave_note
 from paramserver.worker.adapters.pytorch.run.store.upload import Draft, Label
 from paramserver.worker.adapters.run_identity import RESUME
-from paramserver.worker.adapters.versions import require
 from paramserver.worker.api.client.client import Client, replicas_per_group
 from paramserver.worker.group import WorkerGroup
 from paramserver.worker.publish.runs.manifest import Manifest, Position
@@ -61,7 +60,6 @@ class Job:
         exact: bool = True,
     ) -> None:
         """Open the run's newest version as `stored`."""
-        require("Run", "torch", oldest="2.9")
         check_arguments(name, every, timeout)
         self.name, self._every, self._timeout = name, every, timeout
         self.exact = exact
