@@ -45,7 +45,8 @@ def _load_library():
         cache.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=cache) as scratch:
             command = ["c++", "-std=c++20", "-w", "-shared", "-fPIC", f"-DDEVICES={DEVICES}", source]
-            command += [f"-I{root}/include", f"-L{root}/lib", "-lc10", "-ltorch_cpu", "-o", f"{scratch}/built.so"]
+            command += [f"-I{root}/include", f"-I{sys.prefix}/include"]  # Conda keeps the headers in the latter.
+            command += [f"-L{root}/lib", "-lc10", "-ltorch_cpu", "-o", f"{scratch}/built.so"]
             try:
                 subprocess.run(command, check=True)
             except (OSError, subprocess.CalledProcessError) as error:
