@@ -176,7 +176,7 @@ class Sources:
 
     def forget_positions(self) -> None:
         for one in filter(is_hugging_face, self.all):
-            one.load_state_dict(None)
+            one._starting_state_dict = None  # No public call does this: `load_state_dict(None)` raises.
 
 
 def _leave_pass(source: Any) -> None:
