@@ -25,6 +25,7 @@ from paramserver.cli.jobs.launcher.servers import STATE_FILE
 from paramserver.processes.child import tied
 from paramserver.processes.ports import ReservedPorts
 from paramserver.wire.methods import Method
+from tests.pidfds import open_pidfd
 from tests.process.other_user import call_as_other_user, needs_root
 
 PARAMSERVER = (sys.executable, "-m", "paramserver")
@@ -144,7 +145,7 @@ def test_job_resumes_on_new_ports_after_launcher_is_killed(launch: Start, tmp_pa
     model.
     """
     first = launch("-n", "2", "--", *train("3", "wait"))
-    servers = [os.pidfd_open(pid) for pid in first.servers()]
+    servers = [open_pidfd(pid) for pid in first.servers()]
     first.expect("waits")
     first.process.kill()
     for server in servers:

@@ -7,11 +7,21 @@ kernel frees them when the launcher and its workers have exited, and the size of
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import json
 import os
 
 SLOTS = 2
 NOTE_BYTES_MAX = 1 << 16
+_CLOSE_ON_EXEC = 1
+
+
+def _anonymous_file() -> int:
+    """Call the C library's `memfd_create`, because the module `os` lacks it in conda's Python."""
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"paramserver-run", _CLOSE_ON_EXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
 
 
 class WorkerMemory:
@@ -21,7 +31,7 @@ class WorkerMemory:
         self._files: list[int] = []
         try:
             for _ in range(1 + SLOTS * workers):
-                self._files.append(os.memfd_create("paramserver-run"))
+                self._files.append(_anonymous_file())
         except OSError, AttributeError:  # The workers then make no local copies.
             self.close()
         self.paths = ",".join(f"/proc/{os.getpid()}/fd/{one}" for one in self._files)

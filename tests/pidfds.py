@@ -1,0 +1,14 @@
+"""Watches for the exit of a process that is not a child of the test."""
+
+import ctypes
+import os
+
+PIDFD_OPEN = 434
+"""The number of the system call, on every architecture."""
+
+
+def open_pidfd(pid):
+    """Return a descriptor that becomes readable when the process exits. Conda's Python lacks `os.pidfd_open`."""
+    if (descriptor := ctypes.CDLL(None, use_errno=True).syscall(PIDFD_OPEN, pid, 0)) < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
