@@ -62,6 +62,16 @@ class Grid:
             regression.reply(message, message.metadata.dst_node_id) for message in sorted(messages, key=destination)
         ]
 
+    def push_messages(self, messages):
+        """Flower's own loop exchanges messages in two calls, and matches replies by the ids."""
+        for message in messages:
+            vars(message.metadata)["_message_id"] = str(destination(message))
+        self.replies = self.send_and_receive(messages, None)
+        return [message.metadata.message_id for message in messages]
+
+    def pull_messages(self, _):
+        return self.replies
+
 
 def destination(message):
     return message.metadata.dst_node_id
