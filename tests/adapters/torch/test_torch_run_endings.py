@@ -248,7 +248,8 @@ def test_a_script_without_its_result_finishes_and_then_fails(tmp_path, ending):
     """The script leaves its own file open, so Python must still shut down normally."""
     done = subprocess.run([python(), "-c", SCRIPT, ending], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert (done.returncode, (tmp_path / "results").read_text()) == (1, "saved\n"), done.stderr
-    assert "did not store its final step" in done.stderr.splitlines()[-1]
+    own_output = done.stderr.partition("nanobind: leaked")[0]  # PyTorch 2.16 reports what the fork server has frozen.
+    assert "did not store its final step" in own_output.splitlines()[-1]
 
 
 @pytest.fixture

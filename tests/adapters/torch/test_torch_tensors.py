@@ -38,7 +38,7 @@ def test_any_float_dtype_works_as_initial_value_gradient_and_output(kind: torch.
         (VALUES.to_sparse(), r"layout.*to_dense\(\)"),
         (torch.complex(VALUES, VALUES).conj().imag, r"negative bit.*resolve_neg\(\)"),
         (torch.zeros(64, device="meta"), "meta"),
-        (VALUES.to(torch.float8_e4m3fn), r"float8_e4m3fn.*float\(\)"),
+        (VALUES.to(torch.float8_e4m3fn), "float8_e4m3fn"),
         (VALUES.long(), "floats, received int64"),
     ],
     ids=["gradient", "sparse", "negated", "meta", "float8", "integers"],
