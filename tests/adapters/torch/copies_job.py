@@ -19,7 +19,6 @@ import torch
 import torch.distributed as dist
 
 from benchmarks.common.gloo import exit_without_teardown
-from paramserver.lab import hosts
 from paramserver.lab.cluster import wait_for
 from paramserver.torch import Versions
 from paramserver.worker.adapters.pytorch.run.job import pacing
@@ -30,7 +29,7 @@ from paramserver.worker.publish.runs.storage import Storage
 
 def main(directory, wrap, *stages):
     if namespace := os.environ.get("PARAMSERVER_TEST_HOST"):  # A forked Python is not on its launcher's host yet.
-        hosts._call("setns", os.open(namespace, os.O_RDONLY), 0)
+        os.setns(os.open(namespace, os.O_RDONLY))
     dist.init_process_group("gloo")
     rank, last = dist.get_rank(), dist.get_world_size() - 1
     if "PARAMSERVER_TEST_CUDA" in os.environ:
