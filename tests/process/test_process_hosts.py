@@ -71,6 +71,6 @@ def test_missing_privileges_are_explained(monkeypatch):
         raise PermissionError(1, "Operation not permitted")
 
     monkeypatch.setattr(module, "_path", str)
-    monkeypatch.setattr(module, "_call", denied)
+    monkeypatch.setattr(module.os, "unshare", denied)
     with pytest.raises(HostsUnavailable, match=r"Operation not permitted.*run as root"):
         Hosts(1)
