@@ -38,6 +38,8 @@ PROTOCOL_FORMAT_VERSION = 2
 Raft clusters keep writing version 1. Releases that support only Raft therefore open Raft directories and reject Paxos
 directories.
 """
+SEALED_FORMAT_VERSION = 3
+"""The same keys, in a directory whose log has entries that the releases without this format would skip."""
 UUID_BYTES = 16
 FILE_BYTES_MAX = 1 << 20
 RUNS_MAX = 256
@@ -99,6 +101,7 @@ class NodeIdentity:
         runs: Mapping[int, bytes] | None = None,
         outdated: str = "",
         name: str = "",
+        sealed: bool = False,
     ) -> None:
         self._filesystem = filesystem
         self._directory = directory
@@ -118,6 +121,8 @@ class NodeIdentity:
         """Why this directory must never take part again, or empty."""
         self.name = name
         """The cluster's name, or empty if it has none."""
+        self.sealed = sealed
+        """Whether the file has `SEALED_FORMAT_VERSION`."""
         self._peers = dict(peers)
         self._activated = activated
         self._joined = joined
@@ -332,6 +337,16 @@ class NodeIdentity:
         self._save()
 
     @_alone
+    def seal(self) -> None:
+        """Make older releases reject this directory."""
+        self.sealed = True
+        try:
+            self._save()
+        except StorageFailed:
+            self.sealed = False
+            raise
+
+    @_alone
     def save(self) -> None:
         """Write an identity that was just constructed, in place of any earlier one."""
         self._save()
@@ -357,6 +372,8 @@ class NodeIdentity:
         content |= {key: value for key, value in optional.items() if value}
         if self.protocol != RAFT:
             content |= {"format": PROTOCOL_FORMAT_VERSION, "protocol": self.protocol}
+        if self.sealed:
+            content["format"] = SEALED_FORMAT_VERSION
         line = json.dumps(content, sort_keys=True).encode() + b"\n"
         try:
             replace_small(self._filesystem, self._directory, _FILE, [line, f"{crc32c(line):08x}\n".encode()])
@@ -453,6 +470,7 @@ def _loaded(
         runs={int(incarnation): bytes.fromhex(life) for incarnation, life in content.get("runs", {}).items()},
         outdated=content.get("outdated", ""),
         name=content.get("name", ""),
+        sealed=content["format"] == SEALED_FORMAT_VERSION,
         lives={
             int(peer): (int(number), bytes.fromhex(life)) for peer, (number, life) in content.get("lives", {}).items()
         },
@@ -469,7 +487,7 @@ def _parse(path: str, raw: bytes) -> dict[str, Any]:
     if crc != f"{checksum:08x}\n".encode():
         raise IdentityMismatch(f"{path} is damaged, and recreating it could let this node vote twice: {RESTORE}")
     content: dict[str, Any] = json.loads(line)
-    if content.get("format") not in (FORMAT_VERSION, PROTOCOL_FORMAT_VERSION):
-        known = f"{FORMAT_VERSION} and {PROTOCOL_FORMAT_VERSION}"
+    if content.get("format") not in (FORMAT_VERSION, PROTOCOL_FORMAT_VERSION, SEALED_FORMAT_VERSION):
+        known = f"{FORMAT_VERSION} to {SEALED_FORMAT_VERSION}"
         raise UnknownFormat(f"{path} has format {content.get('format')}; this build supports {known}")
     return content

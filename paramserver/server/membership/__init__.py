@@ -6,4 +6,5 @@
 - `member` connects these to a server's other components. Real and simulated servers share it.
 - `set_aside` keeps a data directory that the cluster no longer accepts, and prepares an empty one.
 - `node_features` knows which features each node has.
+- `sealing` keeps the previous release from starting on data that it would misread.
 """

@@ -19,6 +19,7 @@ from paramserver.server.disk import Disk
 from paramserver.server.features import why_too_old
 from paramserver.server.membership.application import Surroundings
 from paramserver.server.membership.node_features import NodeFeatures
+from paramserver.server.membership.sealing import seal_when_needed
 from paramserver.server.membership.standing import Standing
 from paramserver.server.membership.startup import Startup, Transport
 from paramserver.server.peers.unary_client import UnaryClient
@@ -147,7 +148,11 @@ class Member:
 
     async def run(self, *, begin: Callable[[], None], ready: Callable[[], None]) -> NoReturn:
         """See `Startup.run`."""
-        await self._startup.run(begin=begin, ready=ready)
+        sealing = asyncio.create_task(seal_when_needed(self._disk.identity, self._features.in_use), name="sealing")
+        try:
+            await self._startup.run(begin=begin, ready=ready)
+        finally:
+            sealing.cancel()
 
     def alarms(self) -> list[str]:
         return self._standing.alarms()

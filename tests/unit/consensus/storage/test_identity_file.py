@@ -5,6 +5,7 @@ import errno
 import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 
@@ -13,6 +14,7 @@ from paramserver.consensus.storage.errors import IdentityMismatch, StorageFailed
 from paramserver.consensus.storage.filesystem import DirectoryLock, OsFileSystem
 from paramserver.consensus.storage.identity import NodeIdentity, load_or_create
 from paramserver.consensus.storage.memory import MemoryFileSystem, PowerLost
+from paramserver.consensus.storage.small_files import read_small
 
 CLUSTER = b"k" * 16
 
@@ -126,6 +128,16 @@ def test_newer_identity_format_is_rejected(monkeypatch: pytest.MonkeyPatch) -> N
     monkeypatch.undo()
     with pytest.raises(UnknownFormat, match="format 9"):
         load(disk)
+
+
+def test_a_sealed_identity_keeps_its_format_and_its_protocol():
+    stored = (Path(__file__).parents[3] / "compat/identity-3").read_bytes()
+    made = load(disk := MemoryFileSystem())
+    made.use_protocol("paxos")
+    made.seal()
+    assert read_small(disk, "/data/identity", len(stored)) == stored
+    load(disk).remember_peer(2, b"p" * 16)
+    assert (load(disk).sealed, load(disk).protocol, load(disk).peers) == (True, "paxos", {2: b"p" * 16})
 
 
 def test_peer_incarnation_only_increases_and_resets_on_replacement() -> None:
