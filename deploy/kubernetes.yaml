@@ -3,7 +3,7 @@
 #   kubectl delete -f deploy/kubernetes.yaml -l app.kubernetes.io/instance=paramserver
 # Without -l, `kubectl delete` also deletes the backups.
 # Generated from deploy/helm by `python -m tools.chart write`; make changes there.
-# chart: d490c2adff7b6f861c33390625f9a6880ad89f7d4dd6c3af0b4ddb255d637f31
+# chart: 4ef1e2be10d8029ad64bec105d76604f2c31f86e673a92838028f3eb80f672ce
 ---
 # Source: paramserver/templates/disruption.yaml
 # Three replicas survive the loss of one server. With five, another server may fail during an eviction.
@@ -240,7 +240,7 @@ spec:
                             if response.status == 200:
                                 return json.load(response)["metadata"].get("deletionGracePeriodSeconds", 0)
                             return 0 if response.status == 404 else math.inf
-                        except OSError, KeyError, ValueError:
+                        except (OSError, KeyError, ValueError):
                             return math.inf
 
 

@@ -30,7 +30,7 @@ def grace_period_s():
         if response.status == 200:
             return json.load(response)["metadata"].get("deletionGracePeriodSeconds", 0)
         return 0 if response.status == 404 else math.inf
-    except OSError, KeyError, ValueError:
+    except (OSError, KeyError, ValueError):
         return math.inf
 
 

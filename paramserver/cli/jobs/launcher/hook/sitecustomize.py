@@ -236,7 +236,7 @@ class Imports:
         self._packages[package] = "user" if own and package != "paramserver" else "library"
         return self._packages[package]
 
-    def _begin(self, name: str) -> tuple | None:
+    def _begin(self, name: str) -> "tuple | None":
         """Prepare for an import. Return the process's state if the script itself is importing a library.
 
         Return None for any other import, such as one that a library makes.
@@ -254,7 +254,7 @@ class Imports:
         self._write("importing")
         return kind, _settings(), self.generator_states(), _has_cuda_context()
 
-    def _end(self, name: str, before: tuple | None) -> None:
+    def _end(self, name: str, before: "tuple | None") -> None:
         module = sys.modules.get(name)
         if name in _GENERATORS and module is not None:
             self.initial_states.setdefault(name, _generator_state(name))
