@@ -22,6 +22,7 @@ for module, names in {
 }.items():
     for name in names.split():
         vars(module).pop(name, None)
+os.process_cpu_count = os.cpu_count
 import selectors
 selectors.DefaultSelector = selectors.PollSelector
 sys.platform = "darwin"
