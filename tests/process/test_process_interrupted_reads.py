@@ -40,16 +40,16 @@ def cluster():
 def interrupts(point, place, call):
     """Raise an `Interrupt` at the given place of `call()`, and return whether it got that far.
 
-    With the point "line", the places are the lines. Python never runs a signal handler between a `with` statement and
-    its body, so those lines are left out. With "call", they are the starts of functions and the ends of built-in calls.
+    With the point "line", the places are the lines. With "call", they are the starts of functions and the ends of
+    built-in calls. Both leave out the entry into a `with` statement, which only Python 3.14 can interrupt (R15).
     """
     places = itertools.count()
 
-    def hook(frame, event, _):
+    def hook(frame, event, function):
         if event == "line":
             if linecache.getline(frame.f_code.co_filename, frame.f_lineno).lstrip().startswith("with "):
                 return hook
-        elif point == "line" or event not in ("call", "c_return"):
+        elif point == "line" or not (event == "call" or (event == "c_return" and function.__name__ != "__enter__")):
             return hook
         if next(places) == place:
             raise Interrupt

@@ -41,7 +41,7 @@ class Interrupt:
     """Raises KeyboardInterrupt at one point of the package's code on this thread.
 
     The points are either the lines, or the places where Python runs signal handlers: when a function begins, and when a
-    built-in function returns. Python never interrupts the bookkeeping of `with` and `try`, so those lines are skipped.
+    built-in function returns. The bookkeeping of `with` and `try` is skipped. Only Python 3.14 can interrupt it (R15).
     """
 
     def __init__(self, points, number):
@@ -57,8 +57,10 @@ class Interrupt:
         sys.settrace(self._before)
         return kind is KeyboardInterrupt
 
-    def _event(self, frame, event, _):
+    def _event(self, frame, event, function):
         if not frame.f_globals.get("__name__", "").startswith("paramserver"):
+            return None
+        if event == "c_return" and function.__name__ == "__enter__":
             return None
         if event in (("line",) if self._points == "lines" else ("call", "c_return")):
             line = linecache.getline(frame.f_code.co_filename, frame.f_lineno).strip()
