@@ -118,7 +118,7 @@ def test_every_server_port_requires_client_certificate(cluster: Cluster, tls_dir
 def reply(connection: socket.socket) -> bytes:
     try:
         return connection.recv(100)
-    except ConnectionResetError, ssl.SSLError:
+    except ConnectionError, ssl.SSLError:
         return b""
 
 

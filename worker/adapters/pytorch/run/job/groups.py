@@ -46,10 +46,11 @@ def create(
         os.environ.update(added)
         try:
             limits = script + timedelta(seconds=timeout), _UPLOAD_TIMEOUT, script
-            captures, uploads, votes = (dist.new_group(backend="gloo", timeout=one) for one in limits)
+            groups: list[Any] = [dist.new_group(backend="gloo", timeout=one) for one in limits]
         finally:
             for name in added:
                 del os.environ[name]
+        captures, uploads, votes = groups
         return TorchGroup(captures), TorchGroup(uploads), votes
     return TorchGroup(None), TorchGroup(None), None
 
