@@ -22,6 +22,7 @@ from paramserver.cli.jobs.launcher.job_setup import JobSetup
 from paramserver.cli.jobs.launcher.workers import LINE_BYTES_MAX, LineForwarder
 from paramserver.errors import InvalidArgument
 from paramserver.worker.environment import from_environment, rank_from_environment
+from tests.pidfds import open_pidfd
 
 ROOT = Path(__file__).parents[3]
 SERVERS = "127.0.0.1:7001,127.0.0.1:7002"
@@ -303,7 +304,7 @@ def test_child_of_an_exited_worker_is_killed() -> None:
 def test_no_worker_outlives_a_killed_launcher() -> None:
     """The launcher is killed with SIGKILL. Both workers exit, although they ignore termination signals."""
     with start_launcher("-n", "2", *python(IGNORES_SIGNALS)) as process:
-        watched = [os.pidfd_open(pid) for pid in wait_for_pids(process, 2)]
+        watched = [open_pidfd(pid) for pid in wait_for_pids(process, 2)]
         process.kill()
         # A pidfd becomes readable when its process exits.
         ended = [bool(select.select([pidfd], [], [], 20)[0]) for pidfd in watched]
