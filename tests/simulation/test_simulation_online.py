@@ -25,7 +25,7 @@ from paramserver.lab.simulation.online.events import (
     Reader,
     Story,
     draw_online_case,
-    draw_story,
+    story_of,
 )
 from paramserver.lab.simulation.online.run import run_online_case
 from paramserver.lab.simulation.online.shrinking import shrink_online_story
@@ -82,7 +82,7 @@ def raising(error):
 
 
 def test_the_generator_draws_every_event_with_every_other_and_in_every_mode():
-    stories = [draw_story(seed) for seed in range(3000)]
+    stories = [story_of(draw_online_case(seed)) for seed in range(3000)]
     kinds = [{event.kind for event in one.events} for one in stories]
     assert len({(first, second) for drawn in kinds for first in drawn for second in drawn}) == len(Kind) ** 2
     modes = {(one.mode, event.kind) for one in stories for event in one.events}
