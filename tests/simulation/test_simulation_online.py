@@ -82,7 +82,7 @@ def raising(error):
 
 
 def test_the_generator_draws_every_event_with_every_other_and_in_every_mode():
-    stories = [story_of(draw_online_case(seed)) for seed in range(3000)]
+    stories = [story_of(replace(draw_online_case(seed, nodes=5), replicas=5)) for seed in range(3000)]
     kinds = [{event.kind for event in one.events} for one in stories]
     assert len({(first, second) for drawn in kinds for first in drawn for second in drawn}) == len(Kind) ** 2
     modes = {(one.mode, event.kind) for one in stories for event in one.events}
