@@ -12,14 +12,14 @@ from typing import NamedTuple
 from paramserver.numerics.tables.spec import TableSpec
 from paramserver.numerics.types import BLOCK_BYTES_MAX
 
-REQUEST_S = 0.068e-3
+REQUEST_S = 0.24e-3
 """The cost of each server that a lookup asks, including its share of the confirmations."""
-PART_S = 0.0075e-3
+PART_S = 0.026e-3
 """The cost of each part that a lookup reads."""
-LOOKUP_S_PER_BYTE = 0.6e-9
-BLOCK_S, ROWS_S = 0.275e-3, 0.325e-3
+LOOKUP_S_PER_BYTE = 2.1e-9
+BLOCK_S, ROWS_S = 0.95e-3, 1.15e-3
 """The fixed cost of a push on three replicas together, for each dense block and for each part."""
-DENSE_S_PER_BYTE, ROWS_S_PER_BYTE = 2e-9, 6.5e-9
+DENSE_S_PER_BYTE, ROWS_S_PER_BYTE = 7e-9, 23e-9
 LEADER_SHARE = 0.5
 """The leader's share of that cost. Each of its two followers has half of the rest."""
 FOLLOWER_SHARE = (1 - LEADER_SHARE) / 2
