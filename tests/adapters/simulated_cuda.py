@@ -275,6 +275,11 @@ def _install_collectives():
     def barrier(tensor, group, *_):
         return dist.ProcessGroup.unbox(group)._get_backend(tensor.device).barrier().boxed()
 
+    def new_group(*arguments, backend=None, **keywords):
+        """PyTorch 2.10 adds NCCL to the mesh of a gloo group."""
+        return dist.new_group(*arguments, backend=backend and backend.replace("nccl", "gloo"), **keywords)
+
+    dist.device_mesh.new_group = new_group
     dist.Logger.set_runtime_stats_and_log = lambda _: None  # DDP's statistics need CUDA's timers
     library = torch.library.Library("c10d", "IMPL")
     kernels = broadcast_, allreduce_, allgather_, _allgather_base_, allgather_into_tensor_coalesced_
