@@ -217,7 +217,7 @@ protos: install $(call env,protoc) ## Regenerate the stubs from proto/
 bench: install ## Run the short benchmarks that need no other system, and print JSON
 	@for name in codecs commit failover kernels push_pull; do echo "== $$name"; $(BIN)/python -m benchmarks.$$name $(ARGS) || exit 1; done
 
-bench-headline: install-peers $(call env,torch) ## Measure the manual's benchmarks, and rewrite their tables and chart (25 minutes); see ARGS=--help
+bench-headline: install-peers $(call env,torch) ## Measure the manual's benchmarks, and rewrite their tables and chart (20 minutes); see ARGS=--help
 	@$(BIN)/python -m benchmarks.headline $(ARGS)
 
 bench-failover: install ## Of those, only measure how long training stalls after a leader is lost (2 minutes)

@@ -1,11 +1,11 @@
 """Measures steps, lookups, asynchronous updates and failover, and rewrites their tables and pictures.
 
-    python -m benchmarks.headline                          all parts, in about 25 minutes; use an idle machine
+    python -m benchmarks.headline                          all parts, in about 20 minutes; use an idle machine
     python -m benchmarks.headline --only steps --turns 9   other flags go to the benchmark of the first part
     python -m benchmarks.headline --only none              only redraw, from the stored results
 
 It needs `make install-peers` and the Debian packages redis-server and etcd-server. The screenshot of the chaos report
-also needs chromium. The part `other-steps` needs 16 GB of memory.
+also needs chromium.
 """
 
 from __future__ import annotations

@@ -15,8 +15,8 @@ WORKLOADS = {
 SIZED = ("dense", "tls", "grpc")
 QUICKSTART_STEPS = 500
 USUAL_POINTS = "dense:1:4 dense:2:64 dense:8:64 dense:2:1024 dense:8:1024 dense:2:16384 dense:8:16384 dense:2:65536"
-OTHER_POINTS = "tls:2:1024 grpc:2:1024 clipped:2 quickstart:2 dense:32:64"
-"""The last needs about 16 GB of memory if all systems run. 256 MiB would need more than 24 GB."""
+OTHER_POINTS = "tls:2:1024 grpc:2:1024 clipped:2 quickstart:2"
+"""With all systems, `dense:32:64` needs about 16 GB of memory, and `dense:2:262144` more than 24 GB."""
 
 
 class Point(NamedTuple):
