@@ -16,9 +16,9 @@ CAUGHT_BY = [
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
-    original = Pulls.target
+    original = Pulls._target
 
-    def target(self: Pulls, out: Any, part: Any) -> Any:
-        return (out, None) if isinstance(out, Tensors) else original(self, out, part)
+    def target(self: Pulls, out: Any, part: Any, allocate: Any) -> Any:
+        return (out, None) if isinstance(out, Tensors) else original(self, out, part, allocate)
 
-    monkeypatch.setattr(Pulls, "target", target)
+    monkeypatch.setattr(Pulls, "_target", target)
