@@ -208,7 +208,10 @@ class Node:
             config.node, config.data_dir, lambda: self._runtime.fitness.verdict, self._missing_bytes
         )
         self._usage = ResourceUsage(
-            self._runtime, lambda: self._groups.addresses.keys() - {config.node}, lambda: self._transport.connected
+            self._runtime,
+            lambda: self._groups.addresses.keys() - {config.node},
+            lambda: self._transport.connected,
+            late_s=lambda: self._lag.late_s,
         )
         self._parts = assembly.Assembly(
             identity=ServerInfo(

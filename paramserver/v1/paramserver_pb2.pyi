@@ -6296,6 +6296,7 @@ class NodePace(_message.Message):
     VERDICT_FIELD_NUMBER: _builtins.int
     VOLUME_SIZE_BYTES_FIELD_NUMBER: _builtins.int
     CPU_WAITING_FIELD_NUMBER: _builtins.int
+    LOOP_LATE_FIELD_NUMBER: _builtins.int
     disk_busy: _builtins.float
     """The share of the last seconds in which log writes were pending."""
     disk_stalled: _builtins.bool
@@ -6307,6 +6308,8 @@ class NodePace(_message.Message):
     """The size of the whole volume, or 0 if it is unknown."""
     cpu_waiting: _builtins.float
     """The share of the last seconds in which the event loop waited for a core."""
+    loop_late: _builtins.float
+    """The share of the last seconds by which its timers ran late, for any reason."""
     @_builtins.property
     def peers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PeerPace]: ...
     @_builtins.property
@@ -6322,10 +6325,11 @@ class NodePace(_message.Message):
         verdict: Global___NodeVerdict | None = ...,
         volume_size_bytes: _builtins.int = ...,
         cpu_waiting: _builtins.float = ...,
+        loop_late: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["verdict", b"verdict"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_cores", b"cpu_cores", "cpu_waiting", b"cpu_waiting", "disk_busy", b"disk_busy", "disk_stalled", b"disk_stalled", "peers", b"peers", "verdict", b"verdict", "volume_bytes", b"volume_bytes", "volume_size_bytes", b"volume_size_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cpu_cores", b"cpu_cores", "cpu_waiting", b"cpu_waiting", "disk_busy", b"disk_busy", "disk_stalled", b"disk_stalled", "loop_late", b"loop_late", "peers", b"peers", "verdict", b"verdict", "volume_bytes", b"volume_bytes", "volume_size_bytes", b"volume_size_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from paramserver.lab.chaos import cpu_quota
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
 from tests.process.jobs import job_of
 from tests.process.small import SMALL
@@ -52,7 +53,14 @@ class Job:
 
     @contextlib.contextmanager
     def starved_servers(self):
-        """Let the servers run for 15 ms in every 200 ms, as a container's CPU limit would."""
+        with contextlib.ExitStack() as stack:
+            for server in self._cluster.servers.values():
+                stack.enter_context(cpu_quota.limited(server.pid, 0.05))
+            yield
+
+    @contextlib.contextmanager
+    def paused_servers(self):
+        """Let the servers run for 15 ms in every 200 ms. Unlike a CPU quota, this is no wait for a core."""
         ended = threading.Event()
 
         def throttle():
@@ -101,5 +109,8 @@ def test_the_verdict_names_each_planted_cause(tmp_path):
         with job.slow_disks():
             job.await_verdict("disk")
         with job.starved_servers():
-            job.await_verdict("cpu")
+            assert "waits for a core" in job.await_verdict("cpu").bottleneck.text
+        job.await_verdict("balanced")
+        with job.paused_servers():
+            assert "is paused" in job.await_verdict("cpu").bottleneck.text
         assert [(one.name, one.value) for one in job.await_verdict("balanced").scalars] == [("loss", 1.0)]

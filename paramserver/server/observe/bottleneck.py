@@ -21,7 +21,7 @@ EXCHANGE_SHARE = 0.4
 COMPUTING_SHARE = 0.5
 """A job that computes for a smaller share of a step is not balanced, even if no other part reaches its own limit."""
 CPU_WAITING = 0.3
-"""A server is starved if it waits for a core during this share of the time."""
+"""A server is starved if it waits for a core, or is paused, during this share of the time."""
 CPU_CORES = 0.8
 """A server that uses this many cores is limited by its event loop."""
 DISK_BUSY = 0.3
@@ -137,12 +137,17 @@ def _of_exchange(times: StepTimes, nodes: Sequence[NodeReport]) -> Bottleneck:
 
 
 def _starved(nodes: Sequence[NodeReport]) -> Bottleneck | None:
+    """The kernel reports the wait for a core. A pause by a signal or a hypervisor only shows in the server's timers."""
     paces = _paces(nodes)
     node = max(paces, key=lambda node: paces[node].cpu_waiting, default=0)
-    if not paces or paces[node].cpu_waiting < CPU_WAITING:
-        return None
-    text = f"the CPU of node {node} limits the job: it waits for a core {paces[node].cpu_waiting:.0%} of the time"
-    return Bottleneck("cpu", f"{text}; raise its CPU limit, or move other processes away", node=node)
+    if paces and paces[node].cpu_waiting >= CPU_WAITING:
+        text = f"the CPU of node {node} limits the job: it waits for a core {paces[node].cpu_waiting:.0%} of the time"
+        return Bottleneck("cpu", f"{text}; raise its CPU limit, or move other processes away", node=node)
+    node = max(paces, key=lambda node: paces[node].loop_late, default=0)
+    if paces and paces[node].loop_late >= CPU_WAITING and paces[node].cpu_cores < CPU_CORES:
+        text = f"the CPU of node {node} limits the job: the server is paused {paces[node].loop_late:.0%} of the time"
+        return Bottleneck("cpu", f"{text}; check its machine for swapping and for stolen CPU time", node=node)
+    return None
 
 
 def _paces(nodes: Sequence[NodeReport]) -> dict[int, PaceReport]:

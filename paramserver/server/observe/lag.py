@@ -45,9 +45,12 @@ class LoopLag:
         self._counts = [0] * (len(STEPS_MS) + 1)
         self._quiet_until_ms = -math.inf
         self._unlogged_ms: list[float] = []
+        self.late_s = 0.0
+        """The sum of the delays of all ticks, including those that are not sampled."""
 
     def sample(self, lag_ms: float) -> None:
         now_ms, lag_ms = self._now_s() * 1000, max(0.0, lag_ms)
+        self.late_s += lag_ms / 1000
         if self._samples and now_ms - self._samples[-1][0] < INTERVAL_MS:
             return
         self._samples.append((now_ms, lag_ms))

@@ -174,6 +174,7 @@ class PaceReport:
     verdict: VerdictReport | None = None
     volume_size_bytes: int = 0
     cpu_waiting: float = 0.0
+    loop_late: float = 0.0
 
     @property
     def summary(self) -> str:

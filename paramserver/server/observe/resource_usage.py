@@ -25,7 +25,7 @@ def _message_of(verdict: Verdict) -> pb.NodeVerdict:
 class ResourceUsage:
     """`peers` returns the cluster's other nodes, and `connected` returns those that are connected to this node.
 
-    `times` returns the elapsed seconds and the process's CPU seconds.
+    `times` returns the elapsed seconds and the process's CPU seconds. `late_s` returns `LoopLag.late_s`.
     """
 
     def __init__(
@@ -34,12 +34,13 @@ class ResourceUsage:
         peers: Callable[[], Collection[int]],
         connected: Callable[[], Set[int]],
         times: Callable[[], tuple[float, float]] = process_times,
+        late_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         self._runtime = runtime
         self._peers = peers
         self._connected = connected
-        self._times = times
-        self._cpu = deque([times()], CPU_SAMPLES)
+        self._times = lambda: (*times(), late_s())
+        self._cpu = deque([self._times()], CPU_SAMPLES)
         self._volume_bytes = self._volume_size_bytes = 0
 
     async def follow_volume(self) -> None:
@@ -61,13 +62,14 @@ class ResourceUsage:
     def now(self) -> pb.NodePace:
         runtime, fitness = self._runtime, self._runtime.fitness
         verdict = fitness.verdict
-        (since_s, cpu_before_s), (now_s, cpu_s) = self._cpu[0], self._times()
+        elapsed_s, cpu_s, late_s = (now - before for now, before in zip(self._times(), self._cpu[0], strict=True))
         pace = pb.NodePace(
             verdict=_message_of(verdict),
             disk_busy=runtime.disk_busy,
             disk_stalled=verdict.cause is Cause.STALLED_DISK,
-            cpu_cores=(cpu_s - cpu_before_s) / max(1.0, now_s - since_s),
+            cpu_cores=cpu_s / max(1.0, elapsed_s),
             cpu_waiting=fitness.usage.cpu_waiting,
+            loop_late=min(1.0, late_s / max(1.0, elapsed_s)),
             # A metadata leader of 0.8.0 would reject every new model because of an unfit node's volume.
             volume_bytes=0 if verdict.state is State.UNFIT else self._volume_bytes,
             volume_size_bytes=self._volume_size_bytes,

@@ -20,6 +20,8 @@ from tests.unit.cli.status_helpers import healthy_nodes
         ((20, 5, 5, 65, 5), {"cpu_cores": 1.0}, "cpu", 2),
         ((20, 5, 5, 65, 5), {}, "servers", None),
         ((20, 35, 5, 5, 35), {}, "network", None),
+        ((20, 65, 5, 5, 5), {"loop_late": 0.7}, "cpu", 2),
+        ((20, 65, 5, 5, 5), {"loop_late": 0.1}, "network", None),
         ((40, 2, 50, 6, 2), {}, "uneven", None),
         ((36, 10, 38, 10, 6), {}, "uneven", None),
         ((36, 20, 26, 8, 10), {}, "network", None),
