@@ -81,7 +81,7 @@ class Part:
 
 
 _PARTS = (
-    Part("steps", "steps", f"benchmarks.steps {PREVIOUS} rpc gloo --points {USUAL_POINTS}", (TorchRpc, Gloo)),
+    Part("steps", "steps", f"benchmarks.steps {PREVIOUS} rpc gloo disk --points {USUAL_POINTS}", (TorchRpc, Gloo)),
     # The 256 readers come last. If a pause times out one of their new connections, later points would use gRPC.
     Part(
         "clients",

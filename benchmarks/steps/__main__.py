@@ -1,6 +1,6 @@
-"""Measures the duration and the CPU time of a synchronous step, alongside torch RPC, gloo and other commits.
+"""Measures the duration and CPU time of a synchronous step, alongside torch RPC, gloo, the disk and other commits.
 
-    python -m benchmarks.steps rpc gloo --points dense:2:64 dense:2:16384
+    python -m benchmarks.steps rpc gloo disk --points dense:2:64 dense:2:16384
     python -m benchmarks.steps 47fa3cdd --points all
 
 paramserver is always measured, with three servers that sync their logs. The systems take turns in alternating order,
@@ -77,7 +77,7 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as exports:
         sources = {report.OURS: results.ROOT} | {name: Path(exports, str(at)) for at, name in enumerate(commits)}
         try:
-            result["peers"] = dict(item for name in peers for item in PEERS[name].launcher.versions().items())
+            result["peers"] = dict(item for name in peers for item in PEERS[name].versions().items())
             for commit in commits:
                 compare.export(commit, sources[commit])
         except Unavailable as remedy:

@@ -13,7 +13,7 @@ Turns: TypeAlias = list[dict[str, float]]
 Points: TypeAlias = dict[str, dict[str, Turns]]
 Result: TypeAlias = dict[str, Any]
 OURS = "ours"
-PEERS = {"rpc": "torch RPC", "gloo": "gloo"}
+PEERS = {"rpc": "torch RPC", "gloo": "gloo", "disk": "Disk alone"}
 DETAILS = {"tls": "TLS", "grpc": "plain gRPC", "clipped": "PyTorch, 2 MB, clipped", "quickstart": "the quickstart"}
 
 

@@ -32,6 +32,8 @@ class System(Processes, ABC):
         self.python: Sequence[str] = (sys.executable,)
         self.environment: dict[str, str] = {}
         self.server_pids: list[int] = []
+        self.drivers = point.workers
+        """The number of processes that take the steps."""
         self.tree.environment |= {"OMP_NUM_THREADS": "1"}
         self._workers = Drivers(name)
         self._step_s = 1.0
@@ -43,7 +45,7 @@ class System(Processes, ABC):
     def start_workers(self) -> None:
         address = self.servers()
         program = [*self.python, "-m", "benchmarks.steps.worker", self.kind, address, self.point.name]
-        commands = [[*program, rank] for rank in range(self.point.workers)]
+        commands = [[*program, rank] for rank in range(self.drivers)]
         self._workers.start(commands, self.tree.environment | self.environment, self.folder)
 
     def close(self) -> None:
@@ -119,6 +121,10 @@ class Peer(System):
     def runs(cls, point: Point) -> bool:
         return point.workload == "dense" and point.workers >= cls.workers_min
 
+    @classmethod
+    def versions(cls) -> dict[str, str]:
+        return cls.launcher.versions()
+
 
 class TorchRpc(Peer):
     kind, launcher = "rpc", torch_rpc.TorchRpc
@@ -140,4 +146,18 @@ class Gloo(Peer):
         return self.launcher(self, self.point.workers).address
 
 
-PEERS: dict[str, type[Peer]] = {peer.kind: peer for peer in (TorchRpc, Gloo)}
+class Disk(Peer):
+    """The limit for any system with three logs on this disk: three processes only write and sync a step's bytes."""
+
+    kind = "disk"
+
+    @classmethod
+    def versions(cls) -> dict[str, str]:
+        return {}
+
+    def servers(self) -> str:
+        self.drivers = Settings().servers
+        return str(self.folder)
+
+
+PEERS: dict[str, type[Peer]] = {peer.kind: peer for peer in (TorchRpc, Gloo, Disk)}

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import itertools
 import math
+import mmap
+import os
 import subprocess
 import sys
 import time
@@ -21,6 +23,7 @@ from benchmarks.common.drivers import orders, respond
 from benchmarks.steps.points import MOMENTUM, RATE, Point, weight_after
 
 TIMEOUT_S = 600
+LOG_BYTES = 64 << 20
 Steps: TypeAlias = Callable[[int], None]
 """Takes this many steps."""
 
@@ -103,10 +106,29 @@ def _gloo(address: str, point: Point, rank: int) -> Steps:
     return _checked(step)
 
 
+def _disk(directory: str, point: Point, rank: int) -> Steps:
+    """Overwrite a file in a circle with direct I/O, as the log does with its recycled segments."""
+    data = mmap.mmap(-1, -(-point.kib // 4) * 4096, flags=mmap.MAP_PRIVATE)
+    data.madvise(mmap.MADV_HUGEPAGE)
+    data.write(np.random.default_rng(rank).bytes(len(data)))
+    descriptor = os.open(f"{directory}/log-{rank}", os.O_WRONLY | os.O_CREAT | os.O_DIRECT)
+    offsets = range(0, LOG_BYTES, len(data))
+    for offset in offsets:
+        os.pwrite(descriptor, data, offset)
+    circle = itertools.cycle(offsets)
+
+    def steps(count: int) -> None:
+        for offset in itertools.islice(circle, count):
+            os.pwrite(descriptor, data, offset)
+            os.fdatasync(descriptor)
+
+    return steps
+
+
 def main(system: str, address: str, point_name: str, rank: str) -> None:
     point = Point.parse(point_name)
     ours = {"clipped": _clipped, "quickstart": _quickstart}.get(point.workload, _ours)
-    steps = {"ours": ours, "rpc": _torch_rpc, "gloo": _gloo}[system](address, point, int(rank))
+    steps = {"ours": ours, "rpc": _torch_rpc, "gloo": _gloo, "disk": _disk}[system](address, point, int(rank))
     respond([])
     for count in orders():
         began_s = time.perf_counter()
