@@ -5412,7 +5412,7 @@ class JobReport(_message.Message):
     name: _builtins.str
     mode: _builtins.str
     step: _builtins.int
-    """The highest step of any rank."""
+    """The highest step of the ranks with workers, or else of any rank."""
     steps_per_s: _builtins.float
     """The mean over the ranks."""
     workers: _builtins.int

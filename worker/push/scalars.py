@@ -92,7 +92,7 @@ def _checked_names(names: set[str]) -> set[str]:
             raise InvalidArgument(f"{_shown(name)} is not a valid name of a scalar", hint)
     if len(names) > SCALARS_MAX:
         problem = f"the pushes would carry {len(names)} different scalars, but the limit is {SCALARS_MAX}"
-        raise InvalidArgument(problem, "use the same names in every step, and an experiment tracker for more")
+        raise InvalidArgument(problem, "reuse the earlier names, and use an experiment tracker for more")
     return names
 
 

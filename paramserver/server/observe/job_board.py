@@ -162,9 +162,13 @@ class JobBoard:
         found = [models[one] for one in self._jobs if model in (0, one) and one in models]
         found = [one for one in found if any(lease.epoch for lease in one.leases) and may_access(one.spec)]
         found.sort(key=lambda one: (not any(lease.held for lease in one.leases), -one.model))
-        return [self._described(one, ranks, curves and at < CURVES_MAX) for at, one in enumerate(found[:JOBS_MAX])]
+        described, curves_left = [], CURVES_MAX if curves else 0
+        for one in found[:JOBS_MAX]:
+            described.append(self._described(one, ranks, with_curves=curves_left > 0))
+            curves_left -= bool(described[-1].scalars)
+        return described
 
-    def _described(self, model: ModelRecord, ranks: int, with_curves: bool) -> JobReport:
+    def _described(self, model: ModelRecord, ranks: int, *, with_curves: bool) -> JobReport:
         job, silent_s = self._jobs[model.model], SILENT_LEASES * self._leader.lease_ms / 1000
         report = job.ranks.report(model, self._now_s(), silent_s=silent_s, ranks_max=ranks)
         scalars = merged(self._machine.curves.get(run_of(model), ()), job.averaged())

@@ -112,7 +112,7 @@ class JobRanks:
             model=model.model,
             name=model.spec.name,
             mode=mode.name.lower(),
-            step=max((row.step for row in rows if row.step is not None), default=None),
+            step=_step(rows),
             steps_per_s=statistics.fmean(1 / one.step for one in timed) if timed else None,
             workers=sum(lease.held for lease in self._leases),
             rank_count=len(rows),
@@ -157,6 +157,12 @@ class JobRanks:
         reports = (self._ranks[row.rank].report for row in rows if row.state == EXCHANGING)
         longest_s = max((report.blocked_s or 0.0 for report in reports if report is not None), default=0.0)
         return longest_s if longest_s >= (IDLE_S if times is None else max(STUCK_S, 2 * times.step)) else 0.0
+
+
+def _step(rows: Sequence[RankRow]) -> int | None:
+    """Return the highest step of the ranks that still train, if any do. Asynchronous ranks end at different times."""
+    reported = [(row.state not in (LOST, LEFT), row.step) for row in rows if row.step is not None]
+    return max(reported)[1] if reported else None
 
 
 def _quick(timed: Sequence[StepTimes], mode: Mode) -> StepTimes:

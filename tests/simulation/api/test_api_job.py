@@ -9,6 +9,7 @@ import pytest
 import paramserver
 from paramserver.errors import InvalidArgument
 from paramserver.lab.simulation.unattended.programs import sleep
+from paramserver.server.observe.job_board import CURVES_MAX
 from paramserver.server.observe.jobs import jobs_of
 from paramserver.server.observe.node_status import read_node
 from paramserver.v1 import paramserver_pb2 as pb
@@ -24,10 +25,14 @@ def opened(cluster, ranks, initial=ONES, **options):
     return [cluster.connect().model("job", rank=rank, **options) for rank in range(ranks)]
 
 
-def job_of(cluster, ranks=16):
+def jobs_on(cluster, ranks=16):
     request = pb.StatusRequest(jobs=pb.JobsRequest(ranks=ranks, curves=True))
     servers = cluster._world.servers().values()
-    (job,) = jobs_of([read_node(server.parts.admin.status_now(request)) for server in servers])
+    return jobs_of([read_node(server.parts.admin.status_now(request)) for server in servers])
+
+
+def job_of(cluster, ranks=16):
+    (job,) = jobs_on(cluster, ranks)
     return job
 
 
@@ -188,3 +193,23 @@ class TestThreeServers:
         with cluster.cut_off([cluster._fleet.leader(0)]):
             sleep(3)
             assert job_of(cluster).scalars == before
+
+
+def test_newer_jobs_without_scalars_leave_a_job_its_curve(cluster):
+    client, options = cluster.connect(), {"optimizer": paramserver.sgd(0.1), "rank": 0, "ranks": 1, "initial": ONES}
+    for number in range(CURVES_MAX + 1):
+        with client.model(f"job-{number}", **options) as model:
+            model.push_pull(ONES, scalars=None if number else {"loss": 2.0}).result()
+    (scalar,) = [scalar for job in jobs_on(cluster) for scalar in job.scalars]
+    assert scalar.curve == ((0, 2.0),)
+
+
+def test_an_asynchronous_job_is_at_the_step_of_the_rank_that_still_trains(cluster):
+    quick, slow = opened(cluster, 2, mode=paramserver.asp())
+    train(cluster, [quick], 9, [0.1, 0.1])
+    quick.close()
+    train(cluster, [slow], 4, [0.1, 0.1])
+    sleep(5)
+    assert job_of(cluster).step == 4
+    slow.close()
+    assert job_of(cluster).step == 9
