@@ -14,5 +14,5 @@ CAUGHT_BY = [
 def install(monkeypatch: pytest.MonkeyPatch) -> None:
     groups_needing = redundancy.groups_needing
     monkeypatch.setattr(
-        redundancy, "groups_needing", lambda answers, node, committed: groups_needing(answers, node, {})
+        redundancy, "groups_needing", lambda answers, nodes, committed: groups_needing(answers, nodes, {})
     )

@@ -12,9 +12,11 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from paramserver.cli import codes, flags
+from paramserver.cli.changes import node_numbers
 from paramserver.cli.codes import CommandError
 from paramserver.cli.flags import Flag
 from paramserver.cli.text import SENTENCE_MAX, escape
+from paramserver.common.listing import listed
 
 if TYPE_CHECKING:
     from paramserver.admin.requests import ClusterView
@@ -33,9 +35,10 @@ FLAGS = (
     Flag("--wait", "retry for this long until the check passes", flags.number(0, 86_400), 0.0, "SECONDS"),
     Flag(
         "--without",
-        "also require that every group keeps a caught-up majority if this node stops",
-        flags.integer(1, 65535),
+        "also require that every group keeps a caught-up majority if these nodes stop together: 2 or 4,5",
+        node_numbers,
         metavar="N",
+        repeats=True,
     ),
     Flag("--strict", "also fail on a warning, such as an alarm or a group without a full set of current voters"),
     Flag("--quiet", "print nothing; only set the exit code"),
@@ -54,18 +57,18 @@ def run(values: flags.Values, problems: list[str]) -> int:
     from paramserver.server.observe import redundancy, zones
     from paramserver.server.observe.health import OK, UNAVAILABLE, without_strangers
 
-    until = time.monotonic() + values["wait"]
+    until, stopping = time.monotonic() + values["wait"], values["without"] or ()
     committed: dict[int, int] | None = None
     while True:
         answers, view = poll_nodes(values["servers"], values["timeout"], values["strict"])
-        _check_member(values["without"], answers, view)
+        _check_members(stopping, answers, view)
         health = assess(answers, view)
         members = without_strangers(answers, None if view is None else records_of(view))
         silent = [answer for answer in answers if isinstance(answer, status.UnreachableNode)]
         # Under load, followers always trail the leader slightly. So a follower counts as caught up if it has all
         # entries that were committed at the previous poll.
         before, committed = committed, redundancy.commit_indexes(members)
-        bound = redundancy.groups_needing(members, values["without"], before if before is not None else committed)
+        bound = redundancy.groups_needing(members, stopping, before if before is not None else committed)
         healthy = (health.level == OK if values["strict"] else health.level != UNAVAILABLE) and not bound
         if healthy or (time.monotonic() >= until and (before is not None or not bound)):
             break
@@ -82,7 +85,7 @@ def run(values: flags.Values, problems: list[str]) -> int:
         for answer in silent:
             print(f"no response from {escape(answer.address)}: {escape(answer.cause)}")
         for group in bound:
-            print(f"group {group} would stop without node {values['without']}")
+            print(f"group {group} would stop without node{'s' * (len(stopping) > 1)} {listed(stopping, ', ')}")
         for problem in health.problems:
             if not problem.startswith("no response"):
                 print(f"warning: {escape(problem, SENTENCE_MAX)}")
@@ -93,12 +96,14 @@ def run(values: flags.Values, problems: list[str]) -> int:
     return codes.CHECK_FAILED if status.reached(answers) else codes.UNREACHABLE
 
 
-def _check_member(node: int | None, answers: Sequence[Answer], view: ClusterView | None) -> None:
+def _check_members(nodes: Sequence[int], answers: Sequence[Answer], view: ClusterView | None) -> None:
     """Reject a number that the cluster does not know. No group needs such a node, so a typo would pass the check."""
-    if node is None or view is None:
+    if view is None:
         return
-    if node not in {one.node for one in answers} | {one.node for one in view.nodes}:
-        raise CommandError(f"--without: the cluster has no node {node}", "see paramserver node list", code=codes.USAGE)
+    if unknown := set(nodes) - {one.node for one in answers} - {one.node for one in view.nodes}:
+        raise CommandError(
+            f"--without: the cluster has no node {min(unknown)}", "see paramserver node list", code=codes.USAGE
+        )
 
 
 def poll_nodes(

@@ -5,7 +5,7 @@ This module judges no node. It combines the nodes' own verdicts (C11 one-verdict
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import combinations
 
 from paramserver.consensus.transport.fitness import State
@@ -98,23 +98,23 @@ def commit_indexes(answers: Sequence[Answer]) -> dict[int, int]:
     return {state.group: state.commit_index for _, state in _leading(answers)}
 
 
-def groups_needing(answers: Sequence[Answer], node: int | None, committed: Mapping[int, int]) -> list[int]:
-    """Return the groups that could lose their majority if `node` stopped.
+def groups_needing(answers: Sequence[Answer], stopping: Collection[int], committed: Mapping[int, int]) -> list[int]:
+    """Return the groups that could lose their majority if the nodes in `stopping` stopped together.
 
     `committed` maps each group to the index that a voter must have reached to count as caught up. A group is at risk if
-    `node` is one of its voters and the other ready voters do not form a majority. For example, a group with voters
+    one of its voters stops and the other ready voters do not form a majority. For example, a group with voters
     1, 2 and 3 needs node 2 while node 3 is down, empty, unfit or behind. During a membership change (joint consensus),
     a group is assumed to need all of its voters.
     """
     nodes, found = {one.node: one for one in reached(answers)}, []
     for leader, state in _leading(answers):
         voters = [member for member in state.members if member.role != "learner"]
-        if all(one.node != node for one in voters):
+        if all(one.node not in stopping for one in voters):
             continue
         ready = [
             nodes[one.node]
             for one in voters
-            if one.node != node
+            if one.node not in stopping
             and one.match_index >= committed.get(state.group, 0)
             and not _why_not_ready(leader, state, one, nodes)
         ]

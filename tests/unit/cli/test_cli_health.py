@@ -56,13 +56,13 @@ def test_node_can_stop_only_if_an_up_to_date_majority_remains() -> None:
     all nodes are up to date.
     """
     healthy = cluster({1: 100, 2: 100, 3: 100})
-    assert [groups_needing(healthy, node, {1: 100}) for node in (1, 2, 3)] == [[], [], []]
+    assert [groups_needing(healthy, [node], {1: 100}) for node in (1, 2, 3)] == [[], [], []]
     behind = cluster({1: 100, 2: 100, 3: 40})
-    assert [groups_needing(behind, node, {1: 100}) for node in (1, 2, 3)] == [[1], [1], []]
-    assert groups_needing(behind, 2, {1: 40}) == [], "node 3 has reached the earlier commit index"
+    assert [groups_needing(behind, [node], {1: 100}) for node in (1, 2, 3)] == [[1], [1], []]
+    assert groups_needing(behind, [2], {1: 40}) == [], "node 3 has reached the earlier commit index"
     gone = cluster({1: 100, 2: 100})
-    assert [groups_needing(gone, node, {1: 100}) for node in (1, 2, 3)] == [[1], [1], []]
-    assert groups_needing(cluster({1: 100, 2: 100, 3: 100}, joint=True), 2, {1: 100}) == [1]
+    assert [groups_needing(gone, [node], {1: 100}) for node in (1, 2, 3)] == [[1], [1], []]
+    assert groups_needing(cluster({1: 100, 2: 100, 3: 100}, joint=True), [2], {1: 100}) == [1]
 
 
 def test_groups_are_not_reported_when_no_server_responds(
@@ -106,6 +106,20 @@ def test_only_a_node_of_the_cluster_can_be_spared(node, code, monkeypatch):
     """Nodes 1 to 3 respond, and the metadata group also records node 4."""
     monkeypatch.setattr(health, "poll_nodes", lambda *_: (healthy_nodes(), VIEW))
     assert entry.run(["health", "--servers", "a:1", "--without", str(node)]) == code
+
+
+@pytest.mark.parametrize(
+    ("flags", "code"),
+    [
+        ("--without 2 --without 3", codes.CHECK_FAILED),
+        ("--without 2,3", codes.CHECK_FAILED),
+        ("--without 2,4", codes.OK),
+    ],
+)
+def test_several_nodes_are_checked_together(flags, code, monkeypatch):
+    """The groups can spare any one of nodes 1 to 3, and node 4 holds no replica."""
+    monkeypatch.setattr(health, "poll_nodes", lambda *_: (healthy_nodes(), VIEW))
+    assert entry.run(["health", "--servers", "a:1", *flags.split()]) == code
 
 
 def test_strict_health_fails_without_the_list_of_nodes() -> None:

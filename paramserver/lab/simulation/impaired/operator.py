@@ -52,4 +52,4 @@ class Operator:
             return dict.fromkeys(running, "health --strict")
         if level == UNAVAILABLE:
             return {}
-        return {node: "health --without" for node in running if not groups_needing(answers, node, before)}
+        return {node: "health --without" for node in running if not groups_needing(answers, [node], before)}

@@ -150,20 +150,20 @@ def test_only_a_node_that_keeps_up_gives_redundancy(state, cause):
     *others, third = healthy_nodes()
     nodes = [*others, replace(third, pace=PaceReport(verdict=VerdictReport(state)))]
     assert judge(nodes).problems == ([f"{FRAGILE}node 3 {cause}"] if cause else [])
-    assert groups_needing(nodes, 2, {}) == ([0, 1] if cause else [])
+    assert groups_needing(nodes, [2], {}) == ([0, 1] if cause else [])
 
 
 def test_an_empty_node_does_not_allow_stopping_another():
     """The leaders remember its lost replicas as caught up."""
     *others, third = healthy_nodes()
-    assert groups_needing([*others, replace(third, groups=(), state="waiting")], 1, {}) == [0, 1]
+    assert groups_needing([*others, replace(third, groups=(), state="waiting")], [1], {}) == [0, 1]
 
 
 def test_the_leader_is_needed_while_its_followers_cannot_hear_each_other():
     leader, second, third = healthy_nodes()
     nodes = [leader, seeing(second, PeerReport(3, connected=False)), third]
     assert judge(nodes).problems == [f"{FRAGILE}node 2 is not connected to node 3"]
-    assert [groups_needing(nodes, node, {}) for node in (1, 2, 3)] == [[0, 1], [], []]
+    assert [groups_needing(nodes, [node], {}) for node in (1, 2, 3)] == [[0, 1], [], []]
 
 
 @pytest.mark.parametrize("state", ["unfit", "fit", "silent"])
