@@ -270,7 +270,7 @@ class Planner:
             elif len(free) >= missing:
                 self._too_small[group] = self._no_room(group, [node for node in free if node not in targets])
             else:
-                self._too_small[group] = "too few other nodes are active, and have been healthy for a while"
+                self._too_small[group] = "too few other nodes are up and have stayed healthy; add a server"
 
     def _improve(self, observed: ObservedGroup) -> None:
         """Make a group whose voters all keep up survive more failures."""

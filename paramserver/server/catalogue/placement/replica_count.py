@@ -34,7 +34,9 @@ def decide(placement: Placement, survey: Survey, replicas: int) -> Actions:
     """Return the command that records the number, and a forecast of its effects. Raises `Refusal`."""
     if replicas not in REPLICA_COUNTS:
         raise invalid("replicas", " or ".join(map(str, REPLICA_COUNTS)), replicas)
-    if placement.replicas == replicas:
+    # A repeated request succeeds while a node is down. Without enough nodes, its caller would wait in vain.
+    staying = [node for node in placement.nodes.values() if node.state not in planning.LEAVING]
+    if placement.replicas == replicas <= len(staying):
         return Actions(steps=(f"nothing: the cluster is already set to {replicas} replicas",))
     wished, layout = replace(placement, replicas=replicas), planning.layout_of(placement, survey)
     # A busy node can miss the survey. It counts for the forecast if any peer still hears it.

@@ -107,6 +107,13 @@ def test_groups_wait_for_enough_nodes_instead_of_growing_to_four():
     (line,) = settle(cluster, admin)
     assert "cannot grow to 5 replicas yet: too few other nodes" in line
     assert places(cluster) == [{1, 2, 3}] * 4
+    assert "5 replicas need 5 nodes, but only 4" in rejected(cluster, SetReplicas(5))
+
+
+def test_the_number_can_be_set_again_while_a_node_is_down():
+    cluster = with_five((4, 5))
+    cluster.down = {5}
+    assert "already set" in asyncio.run(again(cluster).decide(SetReplicas(5))).steps[0]
 
 
 def test_an_older_node_blocks_the_change():
