@@ -112,7 +112,8 @@ def costs(comparison: Comparison, assumed: Assumptions) -> Table:
         f"This assumes {assumed.checkpoint_s:g} s per checkpoint and {assumed.restart_s:g} s per restart.",
         "With checkpoints, every failure restarts the job, and their interval is the one that loses the least time.",
         "With replication, a failure costs the mean stall of the injected faults, including their recovery.",
-        "A killed worker costs at least one restart.",
+        "Each killed worker counts as at least one restart, so the kinds of faults set that mean.",
+        "The share of replication holds only for this workload, and shrinks if a step computes for longer.",
     ]
     added = {one.name: _added_ms(comparison, one) for one in comparison.settings}
     if unsure := [name for name, one in added.items() if one and not one.excludes_zero]:

@@ -26,6 +26,9 @@ def comparison(compared: Comparison, assumed: Assumptions, pictures: Mapping[str
     parts = [page.table(("", *(one.name for one in settings)), rows, "facts")]
     if len(set(map(workload_of, settings))) > 1:
         parts.append("<p class=bad>The runs differ in their workloads or machines, which also affects the stalls.</p>")
+    else:
+        loads = {name: load for name, load in settings[0].first.loads.items() if name != "servers"}
+        parts.append(page.table((), [[f"load: {name}", page.said(load)] for name, load in loads.items()], "facts"))
     parts += [page.picture(pictures[STALLS])] if STALLS in pictures else []
     parts += [_table(tables.stalls(compared)), _table(tables.steps(compared))]
     parts += [_table(tables.differences(compared))] * bool(compared.pairs())

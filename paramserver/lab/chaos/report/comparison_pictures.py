@@ -58,7 +58,7 @@ def stalls(comparison: Comparison) -> Picture:
             _distribution(axes, row, setting, kind, _look(comparison, setting))
         axes.set_title(escape(kind), loc="left", fontweight="bold", fontsize=9)
         axes.set_yticks(range(count), map(_label, comparison.settings))
-        axes.set(xlim=(0, 1.04 * max(1.0, axes.dataLim.x1)), ylim=(count - 0.4, -0.6), xlabel="stall, ms")
+        axes.set(xlim=(0, 1.04 * max(1.0, axes.dataLim.x1)), ylim=(count - 0.4, -0.6), xlabel="stall of training, ms")
         axes.tick_params(axis="y", length=0)
         axes.grid(axis="x", alpha=0.3, lw=0.5)
     for axes in panels[len(kinds) :]:
@@ -100,6 +100,8 @@ def lost_time(comparison: Comparison, costs: dict[Setting, cost.Replicated], ass
     label = f"checkpoints of {assumed.checkpoint_s:g} s at the best interval,\nrestarts of {assumed.restart_s:g} s"
     axes.plot(rates, [100 * cost.checkpoints_lost(rate, assumed) for rate in rates], "--", color=INK, label=label)
     axes.axvline(assumed.failures_per_day, color="#9aa5b1", lw=1, ls=":", label="the assumed rate")
+    if limits:
+        axes.plot([], [], "o", color="#9aa5b1", ms=7, mew=0, label="checkpoints win left of a marker")
     axes.set(xscale="log", xlim=(rates[0], rates[-1]), ylim=(0, None))
     axes.set(xlabel="failures per day", ylabel="training time lost, %")
     axes.xaxis.set_major_formatter(lambda value, _: f"{value:,.0f}" if value >= 1 else f"{value:g}")
