@@ -118,13 +118,18 @@ class Executor:
                 continue
             asked.add(node)
             try:
-                return await self._ask(node, group, raw)
+                reply = await self._ask(node, group, raw)
             except Refusal as refusal:
                 last = refusal
                 leader = self._member_at(group, refusal.leader_address)
                 if leader:
                     self._groups.announced(group, refusal.term, leader)
                     waiting.insert(0, leader)
+            else:
+                # Only the leader commits. Without this record, every command would wait for the same silent node.
+                _, term = self._groups.leader(group)
+                self._groups.announced(group, term, node)
+                return reply
         raise last
 
     def _member_at(self, group: GroupId, address: str) -> NodeId:
