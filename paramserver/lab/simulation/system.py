@@ -216,6 +216,8 @@ class SystemLoad:
             self._changer.settle()
 
     def done(self) -> bool:
+        if self._quorum_has_moved_away:
+            return True
         if self.comes_and_goes and self._some_away:
             return all(worker.done for worker in self._workers)
         changed = self._changer is None or self._changer.done
@@ -228,6 +230,14 @@ class SystemLoad:
         wait for them.
         """
         return len(self.cluster.whole) < len(self.cluster.nodes)
+
+    @property
+    def _quorum_has_moved_away(self) -> bool:
+        """Whether a move has left a group without a quorum on the nodes that were healed first.
+
+        The servers do not know which nodes may still fail, so nothing is promised until all nodes are healed.
+        """
+        return self._operator is not None and self._some_away and not self.cluster.roster.can_decide(self.cluster.whole)
 
     def waits_for(self) -> str:
         waiting = [
@@ -281,7 +291,8 @@ class SystemLoad:
             for move in placement.moves.values()
             if move not in stuck
         ]
-        moves += [f"replica {one.replica} of group {one.group} to be deleted" for one in placement.leftovers]
+        deletable = [one for one in placement.leftovers if not self._cannot_start(one.node)]
+        moves += [f"replica {one.replica} of group {one.group} to be deleted" for one in deletable]
         kept = {node for move in stuck for node in self.cluster.roster.nodes_of(move.group)}
         leaving = [node.node for node in placement.nodes.values() if node.then_remove and node.node not in kept]
         moves += [f"node {node} to be removed" for node in leaving if not self._was_told_to_stay(node)]
@@ -296,6 +307,11 @@ class SystemLoad:
         host = self.cluster.nodes[move.to_node]
         away = bool(host.damaged) and move.group not in host.handles
         return not move.cancelled and (away or host.beyond_repair(move.group))
+
+    def _cannot_start(self, node: NodeId) -> bool:
+        """Return whether corruption keeps the node's server down until an operator replaces it."""
+        host = self.cluster.nodes[node]
+        return bool(host.damaged) and not host.running
 
     def _was_told_to_stay(self, node: NodeId) -> bool:
         """Return whether the node keeps replicas because the operator cancelled their move."""
