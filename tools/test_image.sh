@@ -37,7 +37,7 @@ if ! podman image exists $BASE; then
     micromamba create -qy -p "$root/usr/local" --relocate-prefix /usr/local --override-channels -c conda-forge python=3.14 pip
     import $BASE-slim
     DEBIAN_FRONTEND=noninteractive chroot "$root" apt-get install -y -qq --no-install-recommends gcc libc6-dev > /dev/null
-    cp /etc/ssl/certs/ca-certificates.crt "$root/etc/ssl/certs/" # so that pip trusts the same package index as this machine
+    install -m644 /etc/ssl/certs/ca-certificates.crt "$root/usr/local/ssl/cacert.pem" # so that pip trusts the same package index as this machine
     import $BASE
     rm -rf --one-file-system "$root"
 fi
