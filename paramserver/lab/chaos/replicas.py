@@ -69,8 +69,8 @@ class Replicas:
         found: dict[int, dict[int, tuple[int, counting.Array]]] = {}
         places, problems = self._places(model)
         plan = self._load.plan
-        # A replica rejects the read while it lags, which is normal under a large load.
-        patience = Patience(CALL_S + plan.extra_s if plan.large else 0.0)
+        # A replica rejects the read while it lags, which is normal under a large load or on a busy machine.
+        patience = Patience(CALL_S + plan.extra_s)
         for node, group in places:
             for again in count():
                 try:

@@ -268,16 +268,20 @@ class Scene:
                 ):
                     if wrong:
                         return f"group {group} on node {one.node}: {said}"
-                # A few entries of a large model can be many steps, so only the slack in time applies to it.
-                if state.applied_index + (0 if self.extra_s else BEHIND_MAX) < needed[group]:
+                if state.applied_index < needed[group]:
                     return f"group {group} on node {one.node} is at {state.applied_index} of {there.commit_index}"
         return ""
 
     def _needed(self, leader: status.GroupReport) -> int:
-        """Return the commit index with which a group's replicas are compared. It is never older than this wait."""
+        """Return the index that a group's replicas must have applied. It includes every commit before this wait.
+
+        A short fault commits few entries, so the slack alone would accept a replica whose connection is still silent.
+        """
         seen, now_s = self._commits.setdefault(leader.group, []), time.monotonic()
         seen.append((now_s, leader.commit_index))
-        return next(index for at_s, index in seen if now_s - at_s <= min(BEHIND_S, self.extra_s))
+        if self.extra_s:  # A few entries of a large model can be many steps, so its slack is a time.
+            return next(index for at_s, index in seen if now_s - at_s <= min(BEHIND_S, self.extra_s))
+        return max(seen[0][1], leader.commit_index - BEHIND_MAX)
 
     def _ended(self) -> str:
         """Describe the first server that is not running, with its last log line. Return "" if all are running."""

@@ -12,6 +12,9 @@ from typing import Any
 import pytest
 
 from paramserver.admin.status import Answer, GroupReport, MemberReport, NodeReport, UnreachableNode
+from paramserver.lab import raw
+from paramserver.lab.chaos import replicas
+from paramserver.lab.chaos.plan import FaultPlan
 from paramserver.lab.chaos.replication import Replication
 from paramserver.lab.chaos.scene import BEHIND_MAX, Scene
 from paramserver.processes.errors import DeadlinePassed, Died
@@ -51,8 +54,10 @@ def recovery_problem(responses: tuple[Answer, ...], *, running: bool = True) -> 
 
 
 def test_healthy_cluster_with_acceptable_lag_counts_as_recovered() -> None:
-    assert recovery_problem(HEALTHY) == ""
-    assert recovery_problem(with_second_replica(applied_index=90 - BEHIND_MAX)) == ""
+    healthy = scene(HEALTHY)
+    assert healthy.not_whole() == ""
+    healthy.cluster = scene(at(200, 200 - BEHIND_MAX)).cluster
+    assert healthy.not_whole() == ""
 
 
 @pytest.mark.parametrize(
@@ -129,3 +134,29 @@ def test_under_a_large_load_a_replica_may_lack_only_recent_entries(monkeypatch: 
         monkeypatch.setattr("paramserver.lab.chaos.scene.time", SimpleNamespace(monotonic=lambda now=time_s: now))
         large.cluster = scene(at(*indexes)).cluster
         assert (large.not_whole() == "") is recovered
+
+
+def test_a_replica_must_have_what_was_committed_during_the_fault() -> None:
+    """TCP may resend only seconds after a link is repaired. Until then, the replica receives nothing."""
+    small = scene(())
+    for indexes, recovered in (((90, 85), False), ((95, 85), False), ((99, 90), True), ((120, 99), False)):
+        small.cluster = scene(at(*indexes)).cluster
+        assert (small.not_whole() == "") is recovered
+
+
+def test_the_check_of_the_replicas_waits_for_one_that_lags(monkeypatch: pytest.MonkeyPatch) -> None:
+    rejections = [raw.Failed("UNAVAILABLE", "this replica is 7 updates behind")] * 5
+
+    def pull(node: int, *args: Any, **options: Any) -> dict[int, Any]:
+        if node == 2 and rejections:
+            raise rejections.pop()
+        return {}
+
+    model = SimpleNamespace(groups=[1], pull=pull, describe=lambda: None)
+    monkeypatch.setattr(raw, "Model", lambda *args: model)
+    monkeypatch.setattr(replicas, "POLL_S", 0.0)
+    cluster: Any = SimpleNamespace(addresses={node: f"h:{node}" for node in (1, 2, 3)}, statuses=lambda: HEALTHY)
+    seen = SimpleNamespace(workers=[], replicas=[], digests=[])
+    load: Any = SimpleNamespace(plan=FaultPlan(), poll_records=lambda: seen)
+    assert replicas.Replicas(cluster, load).sample_replicas() == []
+    assert not rejections
