@@ -6,7 +6,7 @@ from paramserver.server.membership.node_features import NodeFeatures
 
 NAME = "features_only_from_handshakes"
 HAZARD = "23: a dead node keeps a rebuilt leader from using any feature"
-CAUGHT_BY = ["tests/simulation/test_simulation_healing.py::test_script[death and wipe]"]
+CAUGHT_BY = ["tests/simulation/test_simulation_healing.py::test_a_rebuilt_server_knows_a_dead_nodes_features"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

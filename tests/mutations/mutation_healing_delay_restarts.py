@@ -7,7 +7,7 @@ from paramserver.server.catalogue.placement.facts import Absences
 
 NAME = "healing_delay_restarts"
 HAZARD = "22: a server that crashes in a loop is never replaced"
-CAUGHT_BY = ["tests/simulation/test_simulation_healing.py::test_script[crash loop among five]"]
+CAUGHT_BY = ["tests/unit/server/catalogue/test_catalogue_healing.py::test_a_node_in_a_crash_loop_is_replaced"]
 
 
 def install(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,9 +7,11 @@ import asyncio
 
 import pytest
 
+from paramserver.lab.simulation.unattended import episodes
 from paramserver.lab.simulation.unattended.load import ProgramLoad
 from paramserver.lab.simulation.unattended.programs import sleep
 from paramserver.lab.simulation.unattended.scenario import draw_unattended_case
+from paramserver.server.features import FULL_TABLES
 from paramserver.server.membership.standing import Standing
 from tests.simulation.scripted_faults import SCRIPTS, servers
 from tests.simulation.seeds import run_until
@@ -51,3 +53,14 @@ def test_a_server_is_not_ready_while_its_peers_reject_its_replaced_directory(mon
             assert not machine.server.is_ready
 
     OldVolume(draw_unattended_case(0, nodes=3), servers(3), founders=3).run().raise_if_failed()
+
+
+def test_a_rebuilt_server_knows_a_dead_nodes_features():
+    class DeathAndWipe(ProgramLoad):
+        def main(self):
+            self.fleet.settle()
+            assert all(episodes.play(self.fleet, name) for name in SCRIPTS["death and wipe"].episodes)
+            running = self.world.servers().values()
+            assert [server.parts._network.nodes_without(FULL_TABLES) for server in running] == [[]] * 3
+
+    DeathAndWipe(draw_unattended_case(0, nodes=4), servers(4), founders=3).run().raise_if_failed()

@@ -25,7 +25,7 @@ from paramserver.lab.simulation.unattended.backups import Backup
 from paramserver.lab.simulation.unattended.clients import SimulatedAdmin, SimulatedClient, TracedProgress
 from paramserver.lab.simulation.unattended.directories import DirectoryCopy, copy_directory
 from paramserver.lab.simulation.unattended.fleet import HEALING_S
-from paramserver.lab.simulation.unattended.history import STEP, TABLE, WITH_TABLES, History, Job, State
+from paramserver.lab.simulation.unattended.history import STEP, WITH_TABLES, History, Job, State
 from paramserver.lab.simulation.unattended.load import ProgramLoad
 from paramserver.lab.simulation.unattended.machines import Machine
 from paramserver.lab.simulation.unattended.oracle import REPLICAS, safety_of
@@ -168,12 +168,13 @@ class FaultyRun(ProgramLoad):
         self._faults_ended, self._voters_at_start = True, at_start
 
     def _use_first_day_features(self, client: paramserver.Client) -> None:
-        """No earlier call needs a lock, and a model in rounds has no table. So these test the nodes' features."""
+        """A table that drops keys needs a feature of every node, and a model in rounds has not used it before."""
         client.lock("first").acquire()
         if any(machine.memory and machine.handles.keys() - {CATALOGUE_GROUP} for machine in self.world.servers()):
             return  # A small server may hold an empty data group. A table is then rightly rejected for its size.
         initial = {"w": np.zeros(4, np.float32)}
-        client.model("later", initial, optimizer=paramserver.sgd(0.1), rank=0, initial=initial, tables={"t": TABLE})
+        tables = {"t": paramserver.table(4, paramserver.sgd(0.1), max_rows=800, buckets=16, when_full="drop")}
+        client.model("later", initial, optimizer=paramserver.sgd(0.1), rank=0, initial=initial, tables=tables)
 
     def _come_to_rest(self) -> None:
         """With all servers back, no group may be less safe than if healing had done nothing."""

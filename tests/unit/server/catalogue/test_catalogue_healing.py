@@ -111,6 +111,21 @@ def healing_run(cluster, admin, scenario):
     skipping.run(run())
 
 
+def test_a_node_in_a_crash_loop_is_replaced():
+    """It is never down for as long as the delay."""
+    cluster, admin = cluster_of(3, (4,))
+
+    async def scenario(healer):
+        for _ in range(4):
+            cluster.down = {3}
+            await asyncio.sleep(0.8 * SHORT_DELAY_S)
+            cluster.down = set()
+            await asyncio.sleep(0.3 * SHORT_DELAY_S)
+        assert [cluster.nodes_of(group) for group in cluster.groups] == [{1, 2, 4}] * 4
+
+    healing_run(cluster, admin, scenario)
+
+
 def test_node_that_returns_after_its_replicas_moved_replaces_the_next_dead_node():
     cluster, admin = cluster_of(3, (4,))
 
