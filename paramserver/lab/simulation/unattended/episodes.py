@@ -182,7 +182,7 @@ def a_fault_is_brief(fleet: Fleet) -> bool:
     with fleet.changing_nothing("the fault was shorter than the delay"):
         match fleet.random.choice(("power cut", "pause", "partition")):
             case "power cut":
-                victim.cut_power("a fault")
+                fleet.cut_power(victim)
                 sleep(BRIEF_S)
                 victim.start()
             case "pause":

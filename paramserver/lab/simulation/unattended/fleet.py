@@ -150,8 +150,11 @@ class Fleet:
             machine.kill("a fault")
         else:
             self.note("a machine vanishes", machine)
-            machine.cut_power("a fault")
-            self._noticed_us[machine] = self.world.scheduler.now_us + KEEPALIVE_US[1]
+            self.cut_power(machine)
+
+    def cut_power(self, machine: Machine) -> None:
+        machine.cut_power("a fault")
+        self._noticed_us[machine] = self.world.scheduler.now_us + KEEPALIVE_US[1]
 
     def start_empty(self, machine: Machine) -> None:
         self.note("a server starts empty", machine)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from paramserver.consensus.core.configuration import node_of
 from paramserver.consensus.core.interface import GroupId, NodeId
 from paramserver.consensus.simulation.errors import Violated
+from paramserver.lab.simulation.server import Server
 from paramserver.lab.simulation.unattended.oracle import Conditions, holds_model
 from paramserver.lab.simulation.unattended.world import World
 from paramserver.server.catalogue.placement.records import Move, Placement
@@ -21,6 +22,8 @@ class Harm:
         self._conditions = conditions
         self._members: dict[NodeId, NodeRecord] = {}
         self._next_move = 1
+        self._first_leaders: dict[int, Server] = {}
+        """For each move, the first server that was seen to lead its group."""
         self._empty_s: dict[GroupId, float] = {}
         """When each group was last seen without a part of a model."""
         self.may_found_again = False
@@ -35,10 +38,15 @@ class Harm:
             if move.move >= self._next_move and move.is_healing:
                 self._watch_new_move(move)
         self._next_move = max(self._next_move, placement.next_move)
-        copying = [move for move in placement.moves.values() if move.is_healing and self._world.leader(move.group)]
+        copying = [move for move in placement.moves.values() if move.is_healing and self._has_kept_leader(move)]
         if len(copying) > COPIES_MAX:
             raise Violated(f"healing copies {len(copying)} replicas at once")
         self._watch_nodes(placement)
+
+    def _has_kept_leader(self, move: Move) -> bool:
+        """While a group has no leader, healing gives its turn to another group. Its move continues afterwards."""
+        leader = self._world.leader(move.group)
+        return leader is not None and self._first_leaders.setdefault(move.move, leader) is leader
 
     def _watch_impostors(self) -> None:
         for machine in self._world.nodes.values():
