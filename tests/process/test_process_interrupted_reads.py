@@ -13,6 +13,7 @@ import paramserver
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
 from paramserver.worker.tables import connection_pool, prepared_lookups
 from paramserver.worker.tables.lookup import RowReader
+from tests.process.hooks import outside_timeout_checks
 from tests.process.small import SMALL
 from tests.process.tables_helpers import ONES, opened
 from tests.process.timeouts import CALM
@@ -58,7 +59,7 @@ def interrupts(point, place, call):
     install, before = (sys.settrace, sys.gettrace()) if point == "line" else (sys.setprofile, sys.getprofile())
     gc.disable()  # A collection would add the places of unrelated finalizers.
     try:
-        install(hook)
+        install(outside_timeout_checks(hook))
         call()
         install(before)
     except Interrupt:

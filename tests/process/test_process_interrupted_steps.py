@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import linecache
 import select
+import signal
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from types import SimpleNamespace
@@ -16,6 +17,7 @@ import paramserver
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.push import rank_streams
 from paramserver.worker.transport import push_lane
+from tests.process.hooks import outside_timeout_checks
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 from tests.unit.worker.helpers import until
@@ -49,7 +51,7 @@ class Interrupt:
 
     def __enter__(self):
         self._before = sys.gettrace()
-        (sys.settrace if self._points == "lines" else sys.setprofile)(self._event)
+        (sys.settrace if self._points == "lines" else sys.setprofile)(outside_timeout_checks(self._event))
         return self
 
     def __exit__(self, kind, *_):
@@ -70,6 +72,16 @@ class Interrupt:
                     self.where = frame.f_code.co_name
                     raise KeyboardInterrupt
         return self._event
+
+
+@pytest.mark.parametrize("points", ["calls", "lines"])
+def test_the_timeout_check_is_not_interrupted(points):
+    """The check runs code of the package, at moments that the next test cannot choose."""
+    sgd = paramserver.sgd
+    with Interrupt(points, 0) as interrupt:
+        signal.raise_signal(signal.SIGALRM)
+        sgd(1.0)
+    assert interrupt.where == "sgd"
 
 
 @pytest.mark.parametrize(("kind", "points"), [("clipped", "calls"), ("asynchronous", "lines")])
