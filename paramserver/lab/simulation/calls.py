@@ -142,7 +142,7 @@ class Call:
         lame: bool = False,
     ) -> None:
         self.client = ClientEnd()
-        self.random = caller.random
+        self.random, self.run_bytes_max = caller.random, caller.run_bytes_max
         self._metadata = metadata
         self._caller = caller
         self._context: ServerContext | None = None
@@ -220,7 +220,8 @@ class Caller:
     """A worker or node that makes calls.
 
     `later` runs a function in the calling process. `service(node)` returns the node's current handlers. `keep` is
-    called with every new connection. `find` returns the node at an address, or raises `Refusal`.
+    called with every new connection. `find` returns the node at an address, or raises `Refusal`. `run_bytes_max` limits
+    the runs of its pushes.
     """
 
     def __init__(
@@ -233,7 +234,9 @@ class Caller:
         service: Callable[[NodeId], Service | None],
         keep: Callable[[Line], None],
         find: Callable[[str], NodeId] | None = None,
+        run_bytes_max: int = RUN_BYTES_MAX,
     ) -> None:
+        self.run_bytes_max = run_bytes_max
         self.find = find or node_of
         self.cluster = cluster
         self.name = name
@@ -272,7 +275,7 @@ class SimulatedPushCall:
     @property
     def run_bytes(self) -> int:
         """A random size for each run, so that ranks and retries cut their steps differently."""
-        return RUN_BYTES_MAX >> self._call.random.choice((0, 0, 8, 9, 10, 22))
+        return self._call.run_bytes_max >> self._call.random.choice((0, 0, 8, 9, 10, 22))
 
     async def write(self, data: bytes) -> None:
         if self._call.client.over:

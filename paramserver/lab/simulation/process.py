@@ -15,6 +15,7 @@ from paramserver.consensus.simulation.profile import between
 from paramserver.consensus.simulation.schedule import MS, stream
 from paramserver.lab.simulation.calls import Caller, Service, SimulatedNetwork, address_of
 from paramserver.lab.simulation.system import SystemLoad
+from paramserver.wire.runs import RUN_BYTES_MAX
 from paramserver.worker.cluster.catalogue import Catalogue
 from paramserver.worker.cluster.discovery import Discovery, WatchStreams
 from paramserver.worker.cluster.network import ClusterNetwork
@@ -28,6 +29,8 @@ AWAY_MS = (1, 1500)
 
 class SimulatedProcess[Load: SystemLoad]:
     """A client process that keeps its session across restarts. Subclasses implement `work`."""
+
+    run_bytes_max = RUN_BYTES_MAX
 
     def __init__(self, load: Load, name: str) -> None:
         self.name = name
@@ -58,7 +61,15 @@ class SimulatedProcess[Load: SystemLoad]:
 
         loop = virtual_loop(later, lambda: cluster.scheduler.now_us)
         self._loops.append(loop)
-        caller = Caller(cluster, self.name, self.random, later=later, service=self.service, keep=self.load.line)
+        caller = Caller(
+            cluster,
+            self.name,
+            self.random,
+            later=later,
+            service=self.service,
+            keep=self.load.line,
+            run_bytes_max=self.run_bytes_max,
+        )
         with loop.running():
             task = loop.create_task(self._run(SimulatedNetwork(caller)), name=self.name)
         task.add_done_callback(self._ended)

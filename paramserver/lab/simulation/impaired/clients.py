@@ -10,13 +10,14 @@ from typing import TypeVar
 import numpy as np
 
 from paramserver.consensus.simulation.errors import Violated
-from paramserver.lab.simulation.impaired.scenario import TIME_SCALE
+from paramserver.lab.simulation.impaired.scenario import SIZE_SCALE, TIME_SCALE
 from paramserver.lab.simulation.process import SimulatedProcess
 from paramserver.lab.simulation.reference import Array, Training
 from paramserver.lab.simulation.system import SystemLoad
 from paramserver.lab.simulation.worker import without_threads
 from paramserver.model.spec import ModelSpec
 from paramserver.wire.frames import PushKind
+from paramserver.wire.runs import RUN_BYTES_MAX
 from paramserver.worker.cluster.locks import Claim
 from paramserver.worker.publish.connection import PublishingContext
 from paramserver.worker.push.engine import Engine
@@ -42,6 +43,7 @@ class SteadyTraining(Training):
 
 
 class Client(SimulatedProcess[SystemLoad]):
+    run_bytes_max = RUN_BYTES_MAX // SIZE_SCALE
     stopping = False
     """Whether the client should finish its current work, and start no more."""
     finished = False
