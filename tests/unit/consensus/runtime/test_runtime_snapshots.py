@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from paramserver.consensus.core.interface import VoteRequest
 from paramserver.consensus.runtime import RuntimeOptions
 from paramserver.consensus.runtime.snapshots.reasons import SnapshotReason
 from paramserver.consensus.storage.errors import StorageFull
@@ -490,3 +491,23 @@ def test_snapshots_that_a_hung_log_cannot_record_do_not_fill_the_volume(commands
     assert files_of(cluster, node) == kept != before
     cluster.network.connect(node)
     cluster.until(lambda: restarted.machine.commands == cluster.leader().machine.commands)
+
+
+def test_an_acceptor_ends_its_transfer_once_the_proposer_leads() -> None:
+    """The proposer leads before the acceptor has heard that the snapshot is installed. It ignores further chunks, so the
+    transfer would keep other groups from one of the node's slots until it timed out.
+    """
+    cluster, leader, third = behind(replace(SMALL, protocol="paxos"))
+    (acceptor,) = cluster.followers()
+    acceptor.handle._snapshots.handle_answer = lambda answer: None
+    cluster.kill(leader.runtime.node)
+    proposer = cluster.restart(third)
+    received = proposer.runtime.received
+
+    def lose_the_acceptors_campaign(node, envelopes):
+        received(node, [envelope for envelope in envelopes if not isinstance(envelope.message, VoteRequest)])
+
+    proposer.runtime.received = lose_the_acceptors_campaign
+    cluster.until(lambda: proposer.handle.ready_to_serve, ms=20_000)
+    assert acceptor.handle._snapshots.sender.started == 1
+    assert not acceptor.handle._snapshots.sender.active
