@@ -278,8 +278,8 @@ class Planner:
         targets = self._targets(observed, steady=True)
         sources = [node for node in voters if not self._is_protected(node)]
         # A spare that keeps crashing must not count while it runs, or the size would change with each crash.
-        lasting = [node for node in balance.targets if node in voters or self._is_steady(node)]
-        size = self._restored_size(observed, lasting)
+        spares = [node for node in balance.targets if self._is_steady(node) and balance.fits(group, node)]
+        size = self._restored_size(observed, [node for node in balance.targets if node in voters or node in spares])
         if spreading := balance.spreading_move(group, sources, targets):
             self._move(Kind.SPREAD, observed, *spreading)
         elif len(voters) < size <= min(REPLICAS_MIN, len(voters) + len(targets)) and (

@@ -494,8 +494,8 @@ def test_snapshots_that_a_hung_log_cannot_record_do_not_fill_the_volume(commands
 
 
 def test_an_acceptor_ends_its_transfer_once_the_proposer_leads() -> None:
-    """The proposer leads before the acceptor has heard that the snapshot is installed. It ignores further chunks, so the
-    transfer would keep other groups from one of the node's slots until it timed out.
+    """The proposer leads before the acceptor has heard that the snapshot is installed. It ignores further chunks, so
+    the transfer would keep other groups from one of the node's slots until it timed out.
     """
     cluster, leader, third = behind(replace(SMALL, protocol="paxos"))
     (acceptor,) = cluster.followers()

@@ -110,6 +110,24 @@ def test_groups_wait_for_enough_nodes_instead_of_growing_to_four():
     assert "5 replicas need 5 nodes, but only 4" in rejected(cluster, SetReplicas(5))
 
 
+def test_a_crowded_group_of_four_shrinks_again_if_no_node_has_room_for_a_fifth():
+    cluster, admin = cluster_of(3, (4, 5))
+    cluster.zones = dict(enumerate("abcab", start=1))
+    create(cluster, dense("m", 3))
+
+    async def scenario():
+        with leading(cluster, admin, 45) as healer:
+            await admin.execute(SetReplicas(5), committer(cluster, healer))
+            while len(cluster.nodes_of(1)) < 4:
+                await asyncio.sleep(0.01)
+            (last,) = {4, 5} - cluster.nodes_of(1)
+            cluster.memory = {last: 1}
+            await asyncio.sleep(240)
+
+    skipping.run(scenario())
+    assert sorted(cluster.zones[node] for node in cluster.nodes_of(1)) == ["a", "b", "c"]
+
+
 def test_the_number_can_be_set_again_while_a_node_is_down():
     cluster = with_five((4, 5))
     cluster.down = {5}
