@@ -38,7 +38,8 @@ MEASURE_S = 15
 """The job's speed is measured over at least this time. On a small volume, that includes a round of snapshots."""
 SNAPSHOT_SHARE_MAX = 0.2
 """On an ample volume, rounds of snapshots are rare, and one of them can fill `MEASURE_S`. A measurement then continues,
-for up to a minute, until snapshots are at most this share of what the healthy servers have written."""
+for up to a minute, until the snapshots of all healthy servers together are at most this share of one server's log. They
+add up, because the servers write them at different times, and a group without the victim needs both other replicas."""
 STEP_S_MAX = 30
 """A worker's default timeout. Progress renews that timeout, so the workers alone would accept a longer step."""
 CATCH_UP_S = 3 * MINUTE_S
@@ -192,12 +193,12 @@ class Script:
         yield from self._steps(1, MINUTE_S, "the job made no step")
         first, written, end_s = len(self._job.ends_us) - 1, self._written_bytes(), self._now_s + MINUTE_S
         yield from self._wait(MEASURE_S)
-        while self._scenario.space is Space.AMPLE and self._now_s < end_s:
+        while True:
+            yield from self._steps(1, MINUTE_S, "the job made no step")
             since = self._written_bytes() - written
-            if since["snapshots"] <= SNAPSHOT_SHARE_MAX * since.total():
+            is_usual = since["snapshots"] <= SNAPSHOT_SHARE_MAX * since["log"] / (len(self._cluster.nodes) - 1)
+            if is_usual or self._scenario.space is not Space.AMPLE or self._now_s >= end_s:
                 break
-            yield from self._wait(1)
-        yield from self._steps(1, MINUTE_S, "the job made no step")
         ends_us = self._job.ends_us[first:]
         return (len(ends_us) - 1) * SECOND_US / (ends_us[-1] - ends_us[0])
 
