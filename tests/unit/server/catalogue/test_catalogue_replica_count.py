@@ -118,7 +118,7 @@ def test_a_crowded_group_of_four_shrinks_again_if_no_node_has_room_for_a_fifth()
     async def scenario():
         with leading(cluster, admin, 45) as healer:
             await admin.execute(SetReplicas(5), committer(cluster, healer))
-            while len(cluster.nodes_of(1)) < 4:
+            while len(cluster.nodes_of(1)) < 4:  # noqa: ASYNC110 - the loop skips the time
                 await asyncio.sleep(0.01)
             (last,) = {4, 5} - cluster.nodes_of(1)
             cluster.memory = {last: 1}
