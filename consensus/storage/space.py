@@ -21,6 +21,8 @@ class LogSpace:
     # The log sets these fields.
     closed: tuple[Mapping[GroupId, int], ...] = ()
     """For each segment before the active one, oldest first, the last live index of each group in it."""
+    copied_bytes: int = 0
+    """The total size of the entries that the log has written again, in order to free their segments."""
     takes_urgent: bool = True
     """Whether an urgent command fits on a full disk, and leaves half of the reserved space for votes."""
     changed: bool = False

@@ -28,6 +28,7 @@ class Usage:
     one_entry_bytes_per_s: float = 0.0
     """What a typical entry adds to that rate."""
     snapshot_bytes_per_s: float = 0.0
+    """This includes the entries that the log copies, which also take the disk's time only to free old segments."""
     received_bytes_per_s: float = 0.0
     """The snapshots from peers, including those whose transfers the leaders have abandoned."""
     cpu_running: float = 0.0
@@ -70,12 +71,13 @@ class UsageMeter:
             return min(1.0, spent_ms / window_ms)
 
         running_ms, waiting_ms = self._cpu_times()
+        freeing_bytes = share.snapshot_bytes + writer.space.copied_bytes
         return Usage(
             disk_busy=share_of(self._disk_busy_ms.close(writer.backlog_ms)),
             awaiting_snapshots=share_of(self._awaiting_snapshots_ms.close(share.held_ms)),
             log_bytes_per_s=self._log_bytes.close(writer.durable_entry_bytes) * 1000 / window_ms,
             one_entry_bytes_per_s=writer.typical_entry_bytes * 1000 / window_ms,
-            snapshot_bytes_per_s=self._snapshot_bytes.close(share.snapshot_bytes) * 1000 / window_ms,
+            snapshot_bytes_per_s=self._snapshot_bytes.close(freeing_bytes) * 1000 / window_ms,
             received_bytes_per_s=self._received_bytes.close(share.received_bytes) * 1000 / window_ms,
             cpu_running=share_of(self._running_ms.close(running_ms)),
             cpu_waiting=share_of(self._waiting_ms.close(waiting_ms)),

@@ -601,6 +601,7 @@ class Wal:
             for pending in split(copies, self._options.flush_bytes_max):
                 self._write([pending], urgent=False)
                 self._last_real = self._written
+                self.space.copied_bytes += pending.length
         except StorageFull:
             return
 

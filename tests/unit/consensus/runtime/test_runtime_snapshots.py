@@ -511,3 +511,13 @@ def test_an_acceptor_ends_its_transfer_once_the_proposer_leads() -> None:
     cluster.until(lambda: proposer.handle.ready_to_serve, ms=20_000)
     assert acceptor.handle._snapshots.sender.started == 1
     assert not acceptor.handle._snapshots.sender.active
+
+
+def test_the_copies_of_the_log_count_as_work_of_the_disk() -> None:
+    """Entries wait while the log copies others to free a segment. A healthy disk must not look slow meanwhile."""
+    cluster = Cluster(nodes=1)
+    node = cluster.leader()
+    cluster.run(2000)
+    assert node.runtime.fitness.usage.snapshot_bytes_per_s == 0
+    node.writer.space.copied_bytes += 1 << 20
+    cluster.until(lambda: node.runtime.fitness.usage.snapshot_bytes_per_s > 0)

@@ -220,6 +220,7 @@ def test_idle_groups_do_not_prevent_segment_release(disk: MemoryFileSystem) -> N
         wal.prepare()
         peak = max(peak, wal.segment_count)
     assert peak <= 4 + 3
+    assert wal.space.copied_bytes > 0
     for _ in range(2):
         recovery = reopen(disk, options)
         assert all(group.damage == "" for group in recovery.groups.values())
