@@ -72,7 +72,7 @@ def test_chaos_run_rejects_half_of_the_speed_after_a_severe_fault(monkeypatch, k
 def test_a_rare_round_of_snapshots_does_not_fill_the_measurement_of_the_speed():
     """The job makes one step per second, but only one in three during 15 s of snapshots."""
     job, scheduler, written = SimpleNamespace(step=1, ends_us=[0]), SimpleNamespace(now_us=0), Counter()
-    cluster = SimpleNamespace(seed=0, nodes={PLAIN.victim: None}, scheduler=scheduler)
+    cluster = SimpleNamespace(seed=0, nodes=dict.fromkeys((PLAIN.victim, 8, 9)), scheduler=scheduler)
     unused = dict.fromkeys(("machines", "operator", "alarms", "after_fault", "strand"))
     script = Script(cluster, PLAIN, job=job, **unused)
     script._watch, script._written_bytes = lambda: None, written.copy
