@@ -80,7 +80,8 @@ class LostTarget(ScriptedLoad):
     async def _finish(self, request: pb.ReshapeRequest) -> None:
         """Repeat the request until it finds nothing to do. It may never be rejected while its work is incomplete."""
         for _ in range(ATTEMPTS_MAX):
-            if request.HasField("move") and SPARE in self.live_voters(1):
+            if request.HasField("move") and self._spare_votes():
+                await self.until(lambda: SPARE in self.live_voters(1), "the start of the moved replica")
                 return
             response = await self._ask(request)
             if response is None:
@@ -90,6 +91,11 @@ class LostTarget(ScriptedLoad):
             await asyncio.sleep(0.1)
             await self.until(lambda: not self.placement.moves, "the repeated request")
         raise Violated(f"the request never finished: {request}")
+
+    def _spare_votes(self) -> bool:
+        """Return whether the move is complete. The replica may still be starting, if its node has just returned."""
+        roster = self.cluster.roster
+        return any(roster.node_of(1, voter) == SPARE for voter in roster.latest(1).voters)
 
     def _moves_replicas(self, response: pb.ReshapeResponse) -> bool:
         return any(step.startswith(("group ", "recorded before")) for step in response.steps)
