@@ -580,6 +580,9 @@ class Core(Protocol):
 
     def snapshot_sent(self, replica: ReplicaId, meta: SnapshotMeta | None, *, ok: bool) -> None: ...
 
+    def cannot_store(self) -> None:
+        """Report that the host has rejected a peer's entries or snapshot, as it does on a full disk."""
+
     def compact(self, meta: SnapshotMeta, *, keep_from: int) -> None:
         """Release the entries below `keep_from` (at most `meta.index + 1`), which the durable snapshot covers."""
 

@@ -70,6 +70,9 @@ class PaxosCore(ReplicaCore[Proposer]):
         super().snapshot_sent(replica, meta, ok=ok)
         self._acceptor.snapshot_sent(replica, ok=ok)
 
+    def cannot_store(self) -> None:
+        self._election.cannot_store()
+
     def _role_changed(self) -> None:
         self._acceptor.role_changed()
         super()._role_changed()

@@ -157,8 +157,7 @@ class Proposer(Election):
         if recovery is None:
             return
         recovery.tick(elapsed_ms)
-        limit_ms = STALL_TIMEOUTS * config.election_timeout_ms
-        if recovery.stalled_ms < limit_ms:
+        if recovery.stalled_ms < STALL_TIMEOUTS * config.election_timeout_ms:
             recovery.send_due()
             return
         self._state.drop("recovery_stalled")
@@ -166,8 +165,16 @@ class Proposer(Election):
         if (donor := self._donor()) and donor.sender not in self._failed_donors:
             self._recover_from(donor)
         else:
-            self.become_follower(self._state.term, 0)
-            self._deadline_ms += limit_ms
+            self._let_others_try()
+
+    def cannot_store(self) -> None:
+        """Give up a recovery at once. No other donor would help, and the acceptors wait while this ballot lasts."""
+        if self._state.role is Role.CANDIDATE and self._recovery is not None:
+            self._let_others_try()
+
+    def _let_others_try(self) -> None:
+        self.become_follower(self._state.term, 0)
+        self._deadline_ms += STALL_TIMEOUTS * self._state.config.election_timeout_ms
 
     def handle_promise(self, promise: Promise) -> None:
         if self._state.role is not Role.CANDIDATE:

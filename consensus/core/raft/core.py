@@ -85,6 +85,9 @@ class RaftCore(ReplicaCore[RaftElection]):
     ) -> RaftElection:
         return RaftElection(self._state, self._durability, random, self._role_changed, leadership_confirmed, may_lead)
 
+    def cannot_store(self) -> None:
+        """Do nothing. Only a follower receives data, and its leader sends that again."""
+
     def _step_election(self, message: AnyMessage) -> None:
         if isinstance(message, VoteRequest):
             self._replication.doubted(message.sender)

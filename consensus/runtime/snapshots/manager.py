@@ -108,7 +108,7 @@ class SnapshotManager:
             resume=resume,
             newest_bytes=newest.size_bytes if newest is not None else 0,
         )
-        self.receiver = SnapshotReceiver(services, group=group, replica=replica, answer=send, offer=self._offer)
+        self.receiver = SnapshotReceiver(services, group=group, replica=replica, answer=self._answer, offer=self._offer)
         self.rebuild = StateRebuild(
             services,
             group=group,
@@ -254,6 +254,11 @@ class SnapshotManager:
             self._services.dropped["snapshot_chunk_not_now"] += 1
             return
         self.receiver.handle_chunk(message, term=status.term)
+
+    def _answer(self, answer: SnapshotAnswer) -> None:
+        self._send(answer)
+        if answer.refused:
+            self._core.cannot_store()
 
     def _offer(self, meta: SnapshotMeta, chunk: SnapshotChunk) -> None:
         """Handle a completely received snapshot. `chunk` is its last chunk."""

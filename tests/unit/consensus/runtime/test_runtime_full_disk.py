@@ -3,12 +3,16 @@
 Commands are rejected, while reads and elections continue. The node recovers automatically when space is freed.
 """
 
+from dataclasses import replace
+
 import pytest
 
 from paramserver.consensus.core.checksum import crc32c
-from paramserver.consensus.core.interface import Role
+from paramserver.consensus.core.interface import Role, VoteRequest
+from paramserver.consensus.runtime import RuntimeOptions
 from paramserver.consensus.runtime.interface import Committed, ReadIndex, Refused
 from tests.unit.consensus.runtime.cluster import SEGMENT_BYTES, Cluster, Node
+from tests.unit.consensus.runtime.snapshots_helpers import SMALL
 
 COMMAND = bytes(4000)
 
@@ -145,3 +149,28 @@ def test_urgent_commands_commit_on_full_disks_but_leave_room_for_votes(restart: 
     assert outcomes[-1].full
     cluster.kill(leader.runtime.node)
     assert b"delete" in cluster.leader().machine.commands
+
+
+@pytest.mark.parametrize("lacks", ["entries", "a snapshot"])
+def test_a_full_proposer_leaves_the_group_to_a_replica_that_has_the_log(lacks: str) -> None:
+    """It cannot store what it must fetch. While it kept its ballot, no acceptor would campaign."""
+    cluster = Cluster(nodes=5, options=replace(SMALL if lacks == "a snapshot" else RuntimeOptions(), protocol="paxos"))
+    leader, (*others, full) = cluster.leader(), cluster.followers()
+    disk = cluster.disks[full.runtime.node]
+    disk.faults.capacity_bytes = disk.used_bytes()
+    for _ in range(4 * SEGMENT_BYTES // len(COMMAND)):
+        cluster.commit(COMMAND)
+    before = others[0].handle.status().core
+    assert (before.first_index > full.handle.status().core.last_index) == (lacks == "a snapshot")
+    send = cluster.network.send
+
+    def lose_other_campaigns(sender, node, channel, envelopes):
+        kept = [one for one in envelopes if sender == full.runtime.node or not isinstance(one.message, VoteRequest)]
+        send(sender, node, channel, kept)
+
+    cluster.network.send = lose_other_campaigns
+    cluster.kill(leader.runtime.node)
+    cluster.until(lambda: others[0].handle.status().core.term > before.term)
+    del cluster.network.send
+    limit_ms = 4 * cluster.options.raft.election_timeout_ms
+    cluster.until(lambda: any(node.handle.ready_to_serve for node in others), ms=limit_ms)
