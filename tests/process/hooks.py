@@ -1,5 +1,6 @@
 """Trace and profile hooks that interrupt the code under test, and nothing else."""
 
+import functools
 import signal
 
 
@@ -21,3 +22,20 @@ def outside_timeout_checks(hook):
         return filtered if not running and hook(frame, event, argument) else None
 
     return filtered
+
+
+def with_own_exception_state(test):
+    """Run the test inside a generator, whose `sys.exception()` ends with it.
+
+    A hook can raise where no signal can, such as at the end of an `except` block. The exception of that block then
+    stays current on the thread, and a client in a later test would take it for a failure of its script.
+    """
+
+    @functools.wraps(test)
+    def isolated(*arguments, **keywords):
+        def run():
+            yield test(*arguments, **keywords)
+
+        list(run())
+
+    return isolated

@@ -13,7 +13,7 @@ import paramserver
 from paramserver.lab.cluster import Cluster, ServerOptions, wait_for
 from paramserver.worker.tables import connection_pool, prepared_lookups
 from paramserver.worker.tables.lookup import RowReader
-from tests.process.hooks import outside_timeout_checks
+from tests.process.hooks import outside_timeout_checks, with_own_exception_state
 from tests.process.small import SMALL
 from tests.process.tables_helpers import ONES, opened
 from tests.process.timeouts import CALM
@@ -72,6 +72,7 @@ def interrupts(point, place, call):
 
 @pytest.mark.parametrize("point", ["line", "call"])
 @pytest.mark.parametrize("read", ["lookup", "lookup_later", "pull"])
+@with_own_exception_state
 def test_an_interrupt_leaves_the_handle_usable(cluster, monkeypatch, read, point):
     """The pool may open only one pair of connections. After each interrupt, another thread must get its own rows on it.
 

@@ -17,7 +17,7 @@ import paramserver
 from paramserver.lab.cluster import Cluster, ServerOptions
 from paramserver.worker.push import rank_streams
 from paramserver.worker.transport import push_lane
-from tests.process.hooks import outside_timeout_checks
+from tests.process.hooks import outside_timeout_checks, with_own_exception_state
 from tests.process.small import SMALL
 from tests.process.timeouts import CALM
 from tests.unit.worker.helpers import until
@@ -85,6 +85,7 @@ def test_the_timeout_check_is_not_interrupted(points):
 
 
 @pytest.mark.parametrize(("kind", "points"), [("clipped", "calls"), ("asynchronous", "lines")])
+@with_own_exception_state
 def test_a_step_survives_an_interrupt_at_each_point(cluster, monkeypatch, kind, points):
     """After each interrupt, a step that has begun completes without a further call, once, on the same connection.
 
