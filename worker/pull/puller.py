@@ -8,7 +8,8 @@ The code runs on the client's event loop, and keeps these invariants:
 - If a replica fails partway, the blocks that it sent are kept, and only the rest are requested again.
 - A replica that is behind, slow, down or missing the version only causes a retry at another replica.
 - No block is older than it was in an earlier result, unless the pull names its version (`floors.py`).
-- A pull raises Gone only after every reachable replica has reported that it no longer keeps the version.
+- A pull raises Gone only after every reachable replica has reported that it no longer keeps the version, or after
+  one has and the others could not serve it for `GONE_S`.
 """
 
 from __future__ import annotations
@@ -73,6 +74,10 @@ UNCONFIRMED_S = 0.1
 """After no replica of a group could confirm a read, further reads that allow it skip the attempt for this long."""
 ELECTION_S = 3.0
 """How long a handle waits for restarted replicas to elect a leader, before it continues unconfirmed."""
+GONE_S = 5.0
+"""How long a pull hopes that a lagging or busy replica will serve a version that others have discarded. A server with a
+damaged or full disk may stay reachable without ever serving it.
+"""
 PROBE_S = 60.0
 """The longest time for which a silent server is avoided. Keepalive pings close a dead connection sooner."""
 BACKOFF = BackoffOptions(first_ms=5, most_ms=100)
@@ -263,7 +268,7 @@ class Puller:
         """Ask replicas until every block in `missing` was received."""
         backoff = Backoff(BACKOFF, budget=self._routes.retries)
         gone: dict[str, Refusal] = {}
-        first_round = True
+        first_round, began_s = True, self._replicas.now_s()
         until_s, applied = self._unconfirmed.get(shard.group, (0.0, {}))
         if order.want.consistency.optional and self._replicas.now_s() < until_s:
             if await self._ask_unconfirmed(shard, missing, order, _Round(gone, hurries=True, applied=applied), backoff):
@@ -285,7 +290,7 @@ class Puller:
                 if await self._ask_unconfirmed(shard, missing, order, last, backoff):
                     return
             reachable = [one for one in self._cluster.addresses(shard.group) if self._network.reachable(one)]
-            if gone and all(one in gone for one in reachable):
+            if gone and (all(one in gone for one in reachable) or self._replicas.now_s() - began_s >= GONE_S):
                 raise to_error(next(iter(gone.values())))
             await asyncio.sleep(backoff.next_s(min(this.later_ms, default=0)))
             first_round = False

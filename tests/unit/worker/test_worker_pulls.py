@@ -283,6 +283,17 @@ def test_a_version_is_gone_only_when_no_replica_has_it() -> None:
             model.pull(version=0)
 
 
+@pytest.mark.parametrize("reason", [Reason.DAMAGED, Reason.NOT_READY, Reason.NOT_FOUND])
+def test_a_replica_that_cannot_serve_does_not_hide_that_a_version_is_gone(reason: Reason) -> None:
+    """An elastic rank that has fallen behind rejoins only when it learns that its version is gone."""
+    behaviors: dict[int, Any] = {}
+    with client_of(FakeCluster(), behaviors) as client:
+        model = large_model(client)
+        behaviors.update({1: reject(Reason.GONE), 2: reject(Reason.GONE), 3: reject(reason)})
+        with pytest.raises(errors.Gone):
+            model.pull(version=0, timeout=20)
+
+
 def test_unresponsive_replica_is_abandoned_for_another() -> None:
     """Node 2 accepts requests but never responds. The pull finishes from the other replicas."""
     import asyncio
