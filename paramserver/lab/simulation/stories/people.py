@@ -224,7 +224,10 @@ class People:
                 raise Violated("no confusion: a worker with a cluster name has reached another cluster")
             steady = {(server, cluster) for server, cluster in steady if server.disk.identity.name == site.cluster_name}
         own = sum(cluster == key for _, cluster in steady)
-        if own < len(steady) and 2 * own <= len(site.hosts):
+        # A server that waits to be admitted already responds for the cluster that it has joined.
+        identities = [server.disk.identity for server in _servers(site.hosts)]
+        waiting = sum(one.joined and not one.activated and one.founding == key for one in identities)
+        if own < len(steady) and 2 * (own + waiting) <= len(site.hosts):
             raise Violated("no confusion: a worker's name leads to two clusters, and it got no error")
         return key
 
