@@ -7,6 +7,8 @@ import pytest
 
 import paramserver
 from paramserver.lab.cluster import Cluster
+from paramserver.wire.methods import Method
+from paramserver.worker.cluster.catalogue import Catalogue
 
 NAMES = (f"initial-{number}" for number in itertools.count())
 
@@ -37,3 +39,27 @@ def test_equal_values_and_a_restart_cause_no_warning(client, caplog):
         pass
     opened(client, name, 0, 2).close()
     assert not caplog.messages
+
+
+@pytest.mark.parametrize("publishes", [False, True])
+def test_creation_starts_again_if_the_empty_model_is_deleted_before_the_response(client, monkeypatch, publishes):
+    """A client with another spec deletes an empty model, even if the call that creates it has not returned yet."""
+    name, command, deleted = next(NAMES), Catalogue._command, []
+
+    async def interleaved(self, method, request, *rest):
+        response = await command(self, method, request, *rest)
+        if method is not Method.CREATE_MODEL or deleted:
+            return response
+        deleted.append(await self.describe(name))
+        await self.delete(deleted[0], force=False)
+        return await self._calls.call(method, request, frozenset())  # The first response was lost.
+
+    monkeypatch.setattr(Catalogue, "_command", interleaved)
+    if publishes:
+        with paramserver.Publisher(client, name) as publisher:
+            publisher.publish({"w": np.ones(3, np.float32)}, version=1)
+    else:
+        opened(client, name, 0, 1).close()
+    found = client.describe(name)
+    assert found.open
+    assert found.model > deleted[0].model

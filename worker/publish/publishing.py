@@ -142,6 +142,8 @@ class Publishing:
         while True:
             try:
                 return await catalogue.create(asked)
+            except NotFound:
+                continue  # A client with another spec deleted the new, empty model.
             except SpecMismatch as mismatch:
                 if not await ModelCreator(catalogue, servers=()).frees(self.name, asked):
                     raise SpecMismatch(

@@ -162,6 +162,8 @@ class ModelCreator:
         while True:
             try:
                 return await self._catalogue.create(asked)
+            except NotFound:
+                asked = wanted  # A client with another spec deleted the new, empty model.
             except SpecMismatch as mismatch:
                 try:
                     found = await self._catalogue.describe(asked.name)
