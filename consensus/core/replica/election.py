@@ -34,6 +34,7 @@ BACK_OFF_MAX = 4
 
 class Election(ABC):
     __slots__ = (
+        "_candidacy_ms",
         "_closed",
         "_deadline_ms",
         "_durability",
@@ -89,6 +90,8 @@ class Election(ABC):
         """Time since the last message of the leader."""
         self._timeouts = 0
         """The number of this replica's candidacies that have timed out since it last knew a leader."""
+        self._candidacy_ms = 0
+        """The time that this replica has waited for others since it last became a candidate."""
         self.cause = "the group had no leader when this replica started"
         self._restart_timer()
 
@@ -138,9 +141,14 @@ class Election(ABC):
         if self._awaits_disk():
             return
         self._elapsed_ms += elapsed_ms
+        self._candidacy_ms += elapsed_ms
         if self._elapsed_ms >= self._deadline_ms:
             self._timeouts += self._state.role is Role.CANDIDATE
             self.campaign()
+
+    def round_trip_ms(self) -> int:
+        """Return how long a new leader waited for its quorum, but at most the timeout of its candidacy."""
+        return min(self._candidacy_ms, self._deadline_ms)
 
     def steady(self) -> bool:
         """Return whether this replica trusts a leader, and no timer expires within two heartbeat intervals."""
@@ -292,6 +300,7 @@ class Election(ABC):
     def _become_candidate(self, *, transferred: bool = False) -> None:
         state = self._state
         self._transferred = transferred
+        self._candidacy_ms = 0
         state.term = self._next_term()
         state.vote = state.me
         state.role = Role.CANDIDATE

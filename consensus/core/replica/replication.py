@@ -88,9 +88,14 @@ class Replication:
 
     # --- beginning and end of leadership ----------------------------------------------------------------------------
 
-    def start(self) -> None:
-        """Begin leading: append a no-op of the new term and send heartbeats (Raft sections 5.2 and 8)."""
+    def start(self, round_trip_ms: int) -> None:
+        """Begin leading: append a no-op of the new term and send heartbeats (Raft sections 5.2 and 8).
+
+        The first responses may take as long as the votes did, so check-quorum starts `round_trip_ms` later. Otherwise,
+        a distant replica could win each election and then step down, and so keep the others from electing a leader.
+        """
         state = self._state
+        self._quorum_elapsed_ms = -round_trip_ms
         after = state.log.last_index + 1
         self.progress = {peer: Progress(peer, next_index=after) for peer in state.membership.peers}
         self.noop_index = after

@@ -1,8 +1,12 @@
 """Elections: pre-vote, durable votes, check-quorum, and fast failover when the leader's connection closes."""
 
+import random
+from collections import deque
+
 import pytest
 
 from paramserver.consensus.core.interface import Configuration, HardState, Role
+from paramserver.consensus.core.protocols import CORES
 from paramserver.consensus.core.raft import RaftConfig
 from tests.unit.consensus.core.harness import (
     AppendResponse,
@@ -222,6 +226,58 @@ def test_leader_steps_down_without_responses_from_majority() -> None:
     assert host.role is Role.LEADER
     host.tick(100)
     assert (host.role, host.core.status().leader) == (Role.FOLLOWER, 0)
+
+
+class Distant(Cluster):
+    """Messages from 2 to 3 and from 3 to 1 take `lag_ms`, so only the round trips of replica 3 are slow."""
+
+    def __init__(self, *hosts: Host) -> None:
+        super().__init__(*hosts)
+        self.lag_ms, self.now_ms, self.under_way = 0, 0, deque()
+
+    def deliver(self, message) -> None:
+        if (message.sender, message.to) in {(2, 3), (3, 1)}:
+            self.under_way.append((self.now_ms + self.lag_ms, message))
+        else:
+            super().deliver(message)
+
+    def run(self, elapsed_ms: int) -> None:
+        for _ in range(elapsed_ms // 10):
+            self.now_ms += 10
+            while self.under_way and self.under_way[0][0] <= self.now_ms:
+                super().deliver(self.under_way.popleft()[1])
+            super().run(10)
+
+
+@pytest.mark.parametrize("protocol", CORES)
+@pytest.mark.parametrize("lag_ms", [560, 1500])
+@pytest.mark.parametrize("order", [(3, 1, 2), (3, 2, 1)])
+def test_group_commits_although_round_trips_of_one_voter_exceed_the_timeout(protocol, lag_ms, order) -> None:
+    voters = Configuration(order)
+    for seed in range(10):
+        cluster = Distant(
+            *(Host(one, voters, protocol=protocol, random=random.Random(seed + one)) for one in (1, 2, 3))
+        )
+        cluster.run(1000)
+        committed = cluster.hosts[3].core.status().commit_index
+        assert cluster.leader().replica == 3
+        cluster.lag_ms = lag_ms
+        cluster.run(6000)
+        assert any(host.core.status().commit_index > committed for host in cluster.leaders()), f"seed {seed}"
+
+
+def test_leader_waits_longer_only_for_its_first_responses() -> None:
+    host = follower(1, replica=1)
+    host.tick(300)
+    deliver_vote(host, 2, pre=True)
+    host.persist()
+    host.tick(200)
+    deliver_vote(host, 2, pre=False)
+    host.tick(490)
+    assert host.role is Role.LEADER
+    host.step(host.message(HeartbeatResponse, sender=2, round=1, match_index=0))
+    host.tick(10 + 300)
+    assert host.role is Role.FOLLOWER
 
 
 def test_leader_stays_while_majority_responds() -> None:

@@ -77,7 +77,7 @@ OTHER_FIELDS = {
     "derived from other fields": """_ends applied configuration count index last_index members partners peers position
         voters""",
     "empty between inputs": "reads sent snapshot_requests",
-    "reset by `simplify`": "_now_ms _timeouts _told",
+    "reset by `simplify`": "_candidacy_ms _now_ms _timeouts _told",
     "for display": "cause dropped",
 }
 """The fields that need not be part of a state, by reason."""
@@ -110,12 +110,12 @@ def identify(value: object) -> Hashable:
 def simplify(machine: Machine) -> None:
     """Reset the values that would make equivalent states differ.
 
-    This also stops three timers, which only delay or reject: the expiry of reads, the pause between notices of removal,
-    and the backoff of candidates.
+    This also stops four timers, which only delay or reject: the expiry of reads, the pause between notices of removal,
+    the backoff of candidates, and a new leader's longer wait for its first responses.
     """
     core = machine.host.core
     election, timeout_ms = core._election, machine.host.config.election_timeout_ms
-    core._reads._now_ms = core._reconfiguration._now_ms = election._timeouts = 0
+    core._reads._now_ms = core._reconfiguration._now_ms = election._timeouts = election._candidacy_ms = 0
     core._reconfiguration._told.clear()
 
     # The core only asks whether a silence has reached the election timeout.
