@@ -109,8 +109,8 @@ class Script:
         self._machines.impair()
         steps_before = len(self._job.ends_us)
         yield from self._wait(MINUTE_S / 2)
-        # A server can adapt to a quota. The model that is created next may then exceed it, which is a second fault.
-        adapted = scenario.impairment is Impairment.DISK_QUOTA and scenario.space is Space.AMPLE
+        # A server can adapt to a quota. The next model may then exceed it, or leave so little that the disk fills again.
+        adapted = scenario.impairment is Impairment.DISK_QUOTA
         adapted &= self._verdict_of_victim().state is not State.UNFIT
         self._after_fault()
         yield from self._wait(MINUTE_S / 2)
