@@ -25,6 +25,7 @@ import threading
 
 from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.descriptors import NO_DESCRIPTOR, is_shortage
+from paramserver.consensus.storage.allocation import allocatable_bytes
 from paramserver.consensus.storage.errors import StorageFailed, StorageFull
 from paramserver.consensus.storage.interface import File, FileSystem
 from paramserver.consensus.storage.patience import patient
@@ -131,6 +132,14 @@ class SegmentPool:
     @property
     def has_reserve(self) -> bool:
         return self._reserve is not None
+
+    def lacks(self, wanted_bytes: int) -> bool:
+        """Return whether less than that is free, on the volume or under a quota that only an allocation reveals."""
+        if self._filesystem.free_bytes(self._directory) < wanted_bytes:
+            return True
+        # If a crash leaves this file behind, the next start takes it for an unused segment.
+        trial = segment_path(self._directory, self._number())
+        return allocatable_bytes(self._filesystem, trial, wanted_bytes, wanted_bytes) == 0
 
     def take_reserve(self, needed_bytes: int) -> Prepared | None:
         """Return the reserve file, or None if it is missing or too small."""

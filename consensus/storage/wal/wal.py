@@ -645,8 +645,8 @@ class Wal:
         # Create the reserve file before calling `take`, so that startup can use that file if the disk is full.
         self._pool.prepare()
         # If the log has filled the volume, a new segment could take the space that the snapshots need to free it.
-        crowded = self._filesystem.free_bytes(self._directory) < sum(self._capacities.values())
-        reserve = self._pool.take_reserve(needed) if crowded and len(self._segments) > 2 else None
+        crowded = len(self._segments) > 2 and self._pool.lacks(sum(self._capacities.values()))
+        reserve = self._pool.take_reserve(needed) if crowded else None
         prepared = reserve or self._pool.take(needed, urgent=True)
         for number, group in recovered.groups.items():
             self._groups[number] = live_log(group, copied, prepared.number)

@@ -11,7 +11,17 @@ from paramserver.consensus.storage.errors import StorageFull
 from paramserver.consensus.storage.interface import GroupAppend
 from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.consensus.storage.snapshots import SnapshotFiles
-from tests.unit.consensus.storage.logs import append, entry, indexes, open_log, segment_files, snapshot, span, vote
+from tests.unit.consensus.storage.logs import (
+    OPTIONS,
+    append,
+    entry,
+    indexes,
+    open_log,
+    segment_files,
+    snapshot,
+    span,
+    vote,
+)
 
 
 def test_full_log_rejects_commands_but_accepts_votes() -> None:
@@ -108,6 +118,27 @@ def test_a_node_starts_on_a_full_disk() -> None:
     for _ in range(2):
         disk.kill()
         assert indexes(open_log(disk)[1], 1) == span(1, 3)
+
+
+@pytest.mark.parametrize("hidden", [False, True])
+def test_a_long_log_starts_without_taking_the_last_space(hidden: bool) -> None:
+    """The rest of the volume or quota fits one more segment, but the snapshots need it (W9 log-fits-volume)."""
+    disk = MemoryFileSystem()
+    wal, _ = open_log(disk)
+    last = 0
+    while wal.segment_count < 6:
+        wal.write([append(1, last + 1, last := last + 10, size=900)])
+        wal.sync()
+        wal.prepare()
+    used_bytes, segment_bytes = disk.used_bytes(), wal.space.segment_bytes
+    wal.close()
+    if hidden:
+        disk.quota_bytes = used_bytes + 2 * segment_bytes
+    else:
+        disk.faults.capacity_bytes = used_bytes + 2 * segment_bytes
+    wal, recovery = open_log(disk)
+    assert indexes(recovery, 1) == span(1, last)
+    assert disk.used_bytes() < used_bytes + segment_bytes
 
 
 def test_snapshot_that_does_not_fit_is_removed() -> None:
