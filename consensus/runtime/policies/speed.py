@@ -206,7 +206,7 @@ def _storing(
         significant=busy >= SIGNIFICANT,
         without_snapshots=slowdown_at(own.capacity_bytes_per_s + snapshot_capacity) if snapshotting else None,
         disk=slowdown_at(disk_bytes_per_s(usage, own)) if waits_for_disk else 0.0,
-        writes_wait_for_core=usage.cpu_waiting >= SIGNIFICANT and _relative_stretch(usage, peers) > DELAY_EXPLAINS,
+        writes_wait_for_core=usage.cpu_waiting >= MEASURABLE and _relative_stretch(usage, peers) > DELAY_EXPLAINS,
     )
 
 

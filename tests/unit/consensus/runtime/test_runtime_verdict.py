@@ -8,7 +8,7 @@ from paramserver.consensus.runtime import RuntimeOptions
 from paramserver.consensus.runtime.group.handle import GroupHandle
 from paramserver.consensus.runtime.policies import speed
 from paramserver.consensus.runtime.policies.capacity import CapacityHistory, proven
-from paramserver.consensus.runtime.policies.diagnosis import Diagnosis, cause_of
+from paramserver.consensus.runtime.policies.diagnosis import Diagnosis, cause_of, cause_of
 from paramserver.consensus.runtime.policies.judge import Evidence, Judge
 from paramserver.consensus.runtime.policies.periods import Periods
 from paramserver.consensus.runtime.policies.snapshot_allowance import SnapshotWork, allow_for_snapshots
@@ -224,6 +224,13 @@ def test_nodes_that_are_equally_slow_or_starved_are_not_slower():
     starved = Usage(disk_busy=1, cpu_running=0.1, cpu_waiting=0.8)
     peer = Performance(stored_bytes_per_s=10, capacity_bytes_per_s=10, cpu_running=0.1, cpu_waiting=0.8)
     assert speed.relative_speed(starved, Observation(), [replace(LAGGARD, others_busy=1)], [peer, peer]).slowdown == 1
+
+
+@pytest.mark.parametrize(("waiting", "cause"), [(0.25, Cause.UNKNOWN), (0.1, Cause.UNKNOWN), (0.02, Cause.SLOW_DISK)])
+def test_a_disk_is_not_blamed_while_the_node_waits_far_longer_for_a_core_than_its_peers(waiting, cause):
+    usage = Usage(disk_busy=1, cpu_running=0.01, cpu_waiting=waiting)
+    peer = Performance(stored_bytes_per_s=10, capacity_bytes_per_s=1e9, cpu_running=0.01)
+    assert cause_of(speed.relative_speed(usage, Observation(), [LAGGARD], [peer, peer])) is cause
 
 
 def test_a_busy_leader_on_an_overloaded_machine_is_not_slower_than_its_idle_followers():
