@@ -6,9 +6,11 @@ import numpy as np
 import pytest
 
 import paramserver
+from paramserver.common.errors import Refusal
 from paramserver.lab.cluster import Cluster
 from paramserver.wire.methods import Method
 from paramserver.worker.cluster.catalogue import Catalogue
+from paramserver.worker.transport.refusals import to_error
 
 NAMES = (f"initial-{number}" for number in itertools.count())
 
@@ -52,7 +54,9 @@ def test_creation_starts_again_if_the_empty_model_is_deleted_before_the_response
             return response
         deleted.append(await self.describe(name))
         await self.delete(deleted[0], force=False)
-        return await self._calls.call(method, request, frozenset())  # The first response was lost.
+        with pytest.raises(Refusal, match="deleted meanwhile") as refused:
+            await self._calls.call(method, request, frozenset())  # A retry, as if the first response had been lost.
+        raise to_error(refused.value)
 
     monkeypatch.setattr(Catalogue, "_command", interleaved)
     if publishes:

@@ -109,7 +109,7 @@ class Script:
         self._machines.impair()
         steps_before = len(self._job.ends_us)
         yield from self._wait(MINUTE_S / 2)
-        # A server can adapt to a quota. The next model may then exceed it, or leave so little that the disk fills again.
+        # A server can adapt to a quota. The next model may then exceed it, or barely fit and fill the disk again.
         adapted = scenario.impairment is Impairment.DISK_QUOTA
         adapted &= self._verdict_of_victim().state is not State.UNFIT
         self._after_fault()

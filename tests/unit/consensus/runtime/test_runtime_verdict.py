@@ -8,7 +8,7 @@ from paramserver.consensus.runtime import RuntimeOptions
 from paramserver.consensus.runtime.group.handle import GroupHandle
 from paramserver.consensus.runtime.policies import speed
 from paramserver.consensus.runtime.policies.capacity import CapacityHistory, proven
-from paramserver.consensus.runtime.policies.diagnosis import Diagnosis, cause_of, cause_of
+from paramserver.consensus.runtime.policies.diagnosis import Diagnosis, cause_of
 from paramserver.consensus.runtime.policies.judge import Evidence, Judge
 from paramserver.consensus.runtime.policies.periods import Periods
 from paramserver.consensus.runtime.policies.snapshot_allowance import SnapshotWork, allow_for_snapshots

@@ -11,17 +11,7 @@ from paramserver.consensus.storage.errors import StorageFull
 from paramserver.consensus.storage.interface import GroupAppend
 from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.consensus.storage.snapshots import SnapshotFiles
-from tests.unit.consensus.storage.logs import (
-    OPTIONS,
-    append,
-    entry,
-    indexes,
-    open_log,
-    segment_files,
-    snapshot,
-    span,
-    vote,
-)
+from tests.unit.consensus.storage.logs import append, entry, indexes, open_log, segment_files, snapshot, span, vote
 
 
 def test_full_log_rejects_commands_but_accepts_votes() -> None:
