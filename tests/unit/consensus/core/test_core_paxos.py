@@ -218,6 +218,18 @@ def test_a_compacted_prefix_is_recovered_from_the_donors_snapshot() -> None:
     assert (proposer.role, proposer.terms()) == (Role.LEADER, [1, 1, 1001])
 
 
+def test_a_long_recovery_does_not_keep_a_leader_without_a_quorum() -> None:
+    """A new leader waits longer for its first responses, but not as long as its snapshot took."""
+    proposer, donor = replica(1, 1), compacted_donor()
+    exchange(prepare(proposer, donor), proposer, donor)
+    for _ in range(600):
+        exchange(proposer.tick(10) + donor.tick(10), proposer, donor)
+    exchange([offer(proposer, meta(5, 1), sender=2)], proposer, donor)
+    assert proposer.role is Role.LEADER
+    proposer.tick(1500)
+    assert proposer.role is not Role.LEADER
+
+
 def test_proposer_yields_when_recovery_stalls() -> None:
     """The donor's snapshot transfer fails. The proposer abandons its recovery, and the donor becomes leader."""
     proposer, donor = replica(1, 1), compacted_donor()
