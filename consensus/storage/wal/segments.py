@@ -253,12 +253,21 @@ class SegmentPool:
     def _fill(self) -> None:
         wanted = self._spares_wanted + self.space.extra_spares
         if self._reserve is None:
-            self._keep(self._make(self._reserve_bytes, reserve=True))
+            self._keep(self._make_reserve())
         while len(self._spares) < wanted and not self._closed:
             self._keep(self._make(self._segment_bytes))
         if self._quiet and len(self._spares) == wanted and not self._closed:
             with contextlib.suppress(StorageFull):  # This spare is optional, so its lack does not mean a full disk.
                 self._keep(self._make(self._segment_bytes))
+
+    def _make_reserve(self) -> Prepared:
+        """Create the reserve file, if necessary in the space of a retired file. Without it, the disk counts as full."""
+        try:
+            return self._make(self._reserve_bytes, reserve=True)
+        except StorageFull:
+            if not (self._retired and self._delete_unused()):
+                raise
+        return self._make(self._reserve_bytes, reserve=True)
 
     def _keep(self, prepared: Prepared) -> None:
         with self._lock:

@@ -131,6 +131,30 @@ def test_a_long_log_starts_without_taking_the_last_space(hidden: bool) -> None:
     assert disk.used_bytes() < used_bytes + segment_bytes
 
 
+@pytest.mark.parametrize("hidden", [False, True])
+def test_a_retired_file_makes_room_for_the_reserve(hidden: bool) -> None:
+    """The start uses the reserve, and only the log's own unused files occupy the space for the next one."""
+    disk = MemoryFileSystem()
+    wal, _ = open_log(disk)
+    last = 0
+    while wal.segment_count < 8:
+        wal.write([append(1, last + 1, last := last + 10, size=900)])
+        wal.sync()
+        wal.prepare()
+    wal.write([GroupAppend(group=1, install=snapshot(last // 2))])
+    wal.sync()
+    wal.release(1, last // 2)
+    wal.sync()
+    wal.close()
+    if hidden:
+        disk.quota_bytes = disk.used_bytes()
+    else:
+        disk.faults.capacity_bytes = disk.used_bytes()
+    wal, recovery = open_log(disk)
+    assert not wal.full
+    assert indexes(recovery, 1)[-1] == (last, 1)
+
+
 def test_snapshot_that_does_not_fit_is_removed() -> None:
     """The write raises StorageFull and leaves no file. The same snapshot succeeds once there is space."""
     disk = MemoryFileSystem()
