@@ -160,6 +160,7 @@ class NodeRuntime:
         self._dirty = self._services.dirty
         self.recovered = self._services.recovered
         self.disk_share = self._services.share
+        self.log_space = self._writer.space
         self._periods = Periods(options.judge_ms)
         self._unsampled_ms = self._unjudged_ms = 0
         self.followers = Followers(self._services, self._awake, self._periods)

@@ -1,6 +1,5 @@
 """What the simulator and `chaos run` require beside an impaired server, and how the simulator measures it."""
 
-from collections import Counter
 from contextlib import nullcontext
 from dataclasses import replace
 from types import SimpleNamespace
@@ -69,22 +68,26 @@ def test_chaos_run_rejects_half_of_the_speed_after_a_severe_fault(monkeypatch, k
             next(injection)
 
 
-def test_a_rare_round_of_snapshots_does_not_fill_the_measurement_of_the_speed():
-    """The job makes one step per second, but only one in three during 15 s of snapshots."""
-    job, scheduler, written = SimpleNamespace(step=1, ends_us=[0]), SimpleNamespace(now_us=0), Counter()
-    cluster = SimpleNamespace(seed=0, nodes=dict.fromkeys((PLAIN.victim, 8, 9)), scheduler=scheduler)
+@pytest.mark.parametrize("figure", ["snapshot_bytes", "copied_bytes"])
+def test_a_rare_round_of_snapshots_does_not_fill_the_measurement_of_the_speed(figure):
+    """The job makes one step per second, but only one in three while the servers free their logs for 15 s."""
+    job, scheduler = SimpleNamespace(step=1, ends_us=[0]), SimpleNamespace(now_us=0)
+    written = SimpleNamespace(logged_bytes=0, snapshot_bytes=0, copied_bytes=0)
+    runtime = SimpleNamespace(disk_share=written, log_space=written)
+    nodes = {node: SimpleNamespace(running=True, runtime=runtime) for node in (PLAIN.victim, 8, 9)}
+    cluster = SimpleNamespace(seed=0, nodes=nodes, scheduler=scheduler)
     unused = dict.fromkeys(("machines", "operator", "alarms", "after_fault", "strand"))
     script = Script(cluster, PLAIN, job=job, **unused)
-    script._watch, script._written_bytes = lambda: None, written.copy
+    script._watch = lambda: None
 
     def measure():
         assert (yield from script._speed()) >= SPEED_MIN
 
     for second, _ in enumerate(measure(), start=1):
         scheduler.now_us = second * SECOND_US
-        written["snapshots"] += 0.8 * (second <= 15)
+        setattr(written, figure, 0.8 * min(second, 15))
         if second > 15 or second % 3 == 0:
-            job.step, written["log"] = job.step + 1, written["log"] + 1
+            job.step, written.logged_bytes = job.step + 1, written.logged_bytes + 1
             job.ends_us.append(scheduler.now_us)
 
 

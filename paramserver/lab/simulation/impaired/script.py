@@ -209,12 +209,15 @@ class Script:
             raise Violated(f"a step took {longest_us / SECOND_US:.0f} s after the fault")
 
     def _written_bytes(self) -> Counter[str]:
-        """Return what the healthy servers have written to their logs and to their snapshots."""
+        """Return what the healthy servers have written to their logs and to their snapshots.
+
+        The copies that free old segments follow each round of snapshots, and count as part of it.
+        """
         written = Counter[str]()
         for host in self._cluster.nodes.values():
             if host.running and host is not self._victim:
-                share = host.runtime.disk_share
-                written.update(log=share.logged_bytes, snapshots=share.snapshot_bytes)
+                share, space = host.runtime.disk_share, host.runtime.log_space
+                written.update(log=share.logged_bytes, snapshots=share.snapshot_bytes + space.copied_bytes)
         return written
 
     def _speed_without_victim(self) -> Waiting[float]:
