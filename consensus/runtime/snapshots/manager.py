@@ -7,7 +7,7 @@ loaded into the state machine. If the replica's state is *distrusted* (known to 
 
 Invariants:
 
-* No file is deleted while a snapshot is being read or is about to be recorded in the log.
+* No file is deleted while it is being read, or while a snapshot is about to be recorded in the log.
 * If a snapshot has been recorded but cannot be loaded, the node exits, because neither the old nor the new state is
   available.
 * A distrusted state is never sent to a peer.
@@ -328,16 +328,15 @@ class SnapshotManager:
         self._tidy()
 
     def _tidy(self) -> None:
-        """Delete older snapshots that are not being sent, unless one is being written, received or installed."""
-        busy = self._installing or self.writer.active or self.receiver.active
-        if busy or self.newest is None:
+        """Delete older snapshots that are not being transferred, unless one is being written or installed."""
+        if self._installing or self.writer.active or self.newest is None:
             return
         keep, store = self.newest.snapshot_id, self._services.store
-        being_sent = self.sender.snapshot_ids()
+        in_transfer = self.sender.snapshot_ids() | self.receiver.snapshot_ids()
 
         def delete() -> str:
             try:
-                store.delete_older(self._group, keep, being_sent)
+                store.delete_older(self._group, keep, in_transfer)
             except (SnapshotDamaged, UnknownFormat) as error:
                 return str(error)
             return ""

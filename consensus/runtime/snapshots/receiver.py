@@ -78,6 +78,10 @@ class SnapshotReceiver:
     def active(self) -> bool:
         return self._receipt is not None
 
+    def snapshot_ids(self) -> set[str]:
+        """Return the snapshot that is being received, if any. Its file may be complete before it is offered."""
+        return set() if self._receipt is None else {self._receipt.meta.snapshot_id}
+
     def moves(self, now_ms: int, *, within_ms: int) -> bool:
         """Return whether a transfer has made progress within the last `within_ms`."""
         return self._receipt is not None and now_ms - self._receipt.progress_ms < within_ms

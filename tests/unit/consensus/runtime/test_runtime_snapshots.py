@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.interface import VoteRequest
 from paramserver.consensus.runtime import RuntimeOptions
 from paramserver.consensus.runtime.snapshots.reasons import SnapshotReason
@@ -412,6 +413,33 @@ def test_acknowledgement_of_entire_snapshot_does_not_mark_it_corrupt() -> None:
 
 
 # --- incomplete and invalid transfers -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("has_arrived", [False, True])
+def test_stalled_transfer_keeps_only_its_own_file(has_arrived: bool) -> None:
+    """The follower writes more snapshots meanwhile, and the budget has room for two (W9 log-fits-volume).
+
+    The first of its own snapshots stands in for a received file that is complete, but has not been offered yet.
+    """
+    cluster = Cluster(options=replace(SMALL, chunk_bytes_min=1))
+    cluster.commit(*numbered(50))
+    follower = cluster.followers()[0]
+    snapshots = follower.handle._snapshots
+    cluster.until(lambda: snapshots.newest is not None and not snapshots.writer.pending)
+    first = snapshots.newest
+    meta = first if has_arrived else replace(first, snapshot_id="other")
+    data = memoryview(b"x")
+    chunk = SnapshotChunk(
+        sender=1, to=2, term=1, incarnation=1, meta=meta, offset=0, data=data, crc=crc32c(data), last=False
+    )
+    snapshots.receiver.handle_chunk(chunk, term=1)
+    for start in range(50, 200, 10):
+        cluster.commit(*numbered(10, start))
+    cluster.run(100)
+    assert snapshots.receiver.active
+    names = cluster.disks[follower.runtime.node].listdir("snapshots/group-1")
+    complete = {name.removesuffix(".snapshot") for name in names if name.endswith(".snapshot")}
+    assert complete - {snapshots.newest.snapshot_id} == ({first.snapshot_id} if has_arrived else set())
 
 
 def test_partial_snapshot_is_removed_when_lease_expires() -> None:
