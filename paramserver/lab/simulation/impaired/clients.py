@@ -129,13 +129,18 @@ class Locker(Client):
 
 
 class Creator(Client):
-    """Creates one model, which the servers admit only after they have checked their volumes."""
+    """Creates one model, which the servers admit only after they have checked their volumes.
+
+    It then deletes the model. Its table is not scaled down, so the groups' states would seem many times larger than
+    they are, and the servers would prefer a very long log to a snapshot.
+    """
 
     def __init__(self, load: SystemLoad, spec: ModelSpec) -> None:
         super().__init__(load, "creator")
         self._spec = spec
 
     async def work(self, to: PublishingContext) -> None:
-        await self.call("create", to.catalogue.create(self._spec))
+        model = await self.call("create", to.catalogue.create(self._spec))
         self.load.cluster.counts["models admitted"] += 1
+        await self.call("delete", to.catalogue.delete(model, force=False))
         await self.rest()
