@@ -11,7 +11,19 @@ from paramserver.consensus.storage.errors import StorageFull
 from paramserver.consensus.storage.interface import GroupAppend
 from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.consensus.storage.snapshots import SnapshotFiles
+from paramserver.consensus.storage.wal.wal import Wal
 from tests.unit.consensus.storage.logs import append, entry, indexes, open_log, segment_files, snapshot, span, vote
+
+
+def long_log(disk: MemoryFileSystem, segments: int) -> tuple[Wal, int]:
+    """Return an open log with that many segments, and its last index."""
+    wal, _ = open_log(disk)
+    last = 0
+    while wal.segment_count < segments:
+        wal.write([append(1, last + 1, last := last + 10, size=900)])
+        wal.sync()
+        wal.prepare()
+    return wal, last
 
 
 def test_full_log_rejects_commands_but_accepts_votes() -> None:
@@ -114,12 +126,7 @@ def test_a_node_starts_on_a_full_disk() -> None:
 def test_a_long_log_starts_without_taking_the_last_space(hidden: bool) -> None:
     """The rest of the volume or quota fits one more segment, but the snapshots need it (W9 log-fits-volume)."""
     disk = MemoryFileSystem()
-    wal, _ = open_log(disk)
-    last = 0
-    while wal.segment_count < 6:
-        wal.write([append(1, last + 1, last := last + 10, size=900)])
-        wal.sync()
-        wal.prepare()
+    wal, last = long_log(disk, segments=6)
     used_bytes, segment_bytes = disk.used_bytes(), wal.space.segment_bytes
     wal.close()
     if hidden:
@@ -135,12 +142,7 @@ def test_a_long_log_starts_without_taking_the_last_space(hidden: bool) -> None:
 def test_a_retired_file_makes_room_for_the_reserve(hidden: bool) -> None:
     """The start uses the reserve, and only the log's own unused files occupy the space for the next one."""
     disk = MemoryFileSystem()
-    wal, _ = open_log(disk)
-    last = 0
-    while wal.segment_count < 8:
-        wal.write([append(1, last + 1, last := last + 10, size=900)])
-        wal.sync()
-        wal.prepare()
+    wal, last = long_log(disk, segments=8)
     wal.write([GroupAppend(group=1, install=snapshot(last // 2))])
     wal.sync()
     wal.release(1, last // 2)
@@ -153,6 +155,16 @@ def test_a_retired_file_makes_room_for_the_reserve(hidden: bool) -> None:
     wal, recovery = open_log(disk)
     assert not wal.full
     assert indexes(recovery, 1)[-1] == (last, 1)
+
+
+def test_a_spare_is_not_deleted_for_the_reserve() -> None:
+    """Other files could take its space, and the log needs the spare for the rest of a step."""
+    disk = MemoryFileSystem()
+    long_log(disk, segments=6)[0].close()
+    disk.faults.capacity_bytes = disk.used_bytes()
+    wal, _ = open_log(disk)
+    assert wal.full
+    assert disk.used_bytes() == disk.faults.capacity_bytes
 
 
 def test_snapshot_that_does_not_fit_is_removed() -> None:
