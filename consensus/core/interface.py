@@ -414,11 +414,11 @@ class Ready:
     * `send_snapshot` lists peers whose next entry has been compacted. Stream the newest snapshot to each of them, and
       then call `snapshot_sent`.
     * `install` names a snapshot file that the host has verified. Make its record durable and load it into the state
-      machine. Then call `persisted` and `installed`.
+      machine. Then call `persisted` and `installed`. Such a batch has no `entries`.
     * `clear_forgetful` means that this batch also clears the forgetful flag, which marks a replica that may have lost
       acknowledged entries (W7 forgetful-replicas).
     * `reads` holds the results of reads. Each token appears once.
-    * `more` means that a size limit may have left entries for another batch.
+    * `more` means that entries may be left for another batch.
 
     `entries` always have their payloads. Payloads in `messages` and `committed` may be only on disk
     (`Entry.stored_bytes`), and the host must then read them back. If such an entry is no longer on disk, it has been

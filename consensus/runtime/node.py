@@ -429,7 +429,7 @@ class NodeRuntime:
         def remove_files(_: object) -> None:
             run(FILES_THREAD, lambda: store.delete_all(group), lambda _: buried())
 
-        self._services.share.submit(GroupAppend(group=group, tombstone=replica), durable)
+        self._services.share.submit(GroupAppend(group=group, tombstone=replica, replaces_log=bool(thread)), durable)
 
     def _make_core(
         self, group: GroupId, replica: ReplicaId, configuration: Configuration, recovered: RecoveredGroup | None

@@ -10,7 +10,7 @@ When `sync` returns, everything written so far is durable.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import field
+from dataclasses import field, replace
 from operator import attrgetter
 from typing import Protocol
 
@@ -58,6 +58,8 @@ class GroupAppend:
         install: Records a snapshot whose file is already durable.
         urgent: Allows the commands to use the space that is reserved for a full disk.
         overtakes: The append only records a snapshot of durable entries, so it depends on no pending append.
+        replaces_log: The append discards all of the group's entries, because it records a snapshot from the leader or
+            deletes the replica. It must have no entries of its own. See `without_replaced_entries`.
     """
 
     group: GroupId
@@ -70,6 +72,7 @@ class GroupAppend:
     entries: tuple[Entry, ...] = ()
     urgent: bool = False
     overtakes: bool = False
+    replaces_log: bool = False
 
     @property
     def fits_reserve(self) -> bool:
@@ -80,6 +83,20 @@ class GroupAppend:
     def payload_bytes(self) -> int:
         """The total size of the entries' payloads."""
         return sum(map(len, map(_payload, self.entries)))
+
+
+def without_replaced_entries(appends: Sequence[GroupAppend]) -> list[GroupAppend]:
+    """Return the appends of one write, without the entries that a later one of them discards (W5 disk-reserve).
+
+    On a full disk, such entries would wait forever for the space that only their replacement frees. They were never
+    acknowledged, so a crash in the middle of the write loses nothing.
+    """
+    needed, replaced = [], set[GroupId]()
+    for append in reversed(appends):
+        needed.append(replace(append, entries=()) if append.group in replaced else append)
+        if append.replaces_log:
+            replaced.add(append.group)
+    return needed[::-1]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -179,7 +196,8 @@ class LogStore(Protocol):
 
         The appends share one vectored write per segment. They form one batch, unless they exceed `flush_bytes_max`
         (8 MiB by default) or an entry of at least 1 MiB starts a new batch. An entry is never split. On a full disk,
-        appends that contain no commands can still use reserved space.
+        appends that contain no commands can still use reserved space. Entries that a later append discards are not
+        written (`without_replaced_entries`).
 
         Raises:
             StorageFull: There is no space. The caller must pass the same append objects again later, keeping their

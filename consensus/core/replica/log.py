@@ -290,10 +290,13 @@ class Log:
     # --- durability -------------------------------------------------------------------------------------------------
 
     def issue(self, number: int, *, bytes_max: int) -> tuple[SnapshotMeta | None, tuple[Entry, ...]]:
-        """Return the snapshot metadata and the entries to write in batch `number`."""
+        """Return the snapshot metadata or the entries to write in batch `number`.
+
+        A snapshot gets a batch of its own. On a full disk, its record frees the space that the entries need.
+        """
         install, self.install = self.install, None
         entries: tuple[Entry, ...] = ()
-        if self.issued < self.last_index:
+        if install is None and self.issued < self.last_index:
             entries = self.slice(self.issued + 1, bytes_max=bytes_max)
             self.issued = entries[-1].index
         if install is not None or entries:

@@ -9,7 +9,8 @@ Invariants:
   least every second flush continues with the oldest appends, so small ones cannot starve them.
 * An append that fails on a full disk keeps its position in the queue. It can be overtaken only by appends of other
   groups that contain no commands, because those may use the log's reserved space. The record of a local snapshot
-  also overtakes its own group, because it frees the space that the group waits for.
+  also overtakes its own group, because it frees the space that the group waits for. An append that replaces
+  its group's log takes the group's waiting appends along, because their entries need not be written any more.
 * With `--durability replicated`, entries may be reported before they are synced (W8 durability). The size and age of
   unsynced data are limited. Terms, votes, configurations and snapshot records are always synced before they are
   reported. So are the records that create or delete a replica, and those that set or clear its forgetful flag (the flag
@@ -30,7 +31,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TypeAlias
 
 from paramserver.consensus.core.interface import EntryKind, GroupId
-from paramserver.consensus.storage.interface import GroupAppend
+from paramserver.consensus.storage.interface import GroupAppend, without_replaced_entries
 
 Waiting: TypeAlias = tuple[GroupAppend, Callable[[], None]]
 """An append and the callback to call when it is durable."""
@@ -127,13 +128,13 @@ class FlushQueue:
         """Remove and return the appends that may be written on a full disk."""
         batch, kept, behind = list(self._ahead), deque[Waiting](), set[GroupId]()
         self._ahead.clear()
-        for waiting in self._queue:
-            append = waiting[0]
+        needed = without_replaced_entries([append for append, _ in self._queue])
+        for waiting, append in zip(self._queue, needed, strict=True):
             if (append.group in behind and not append.overtakes) or not append.fits_reserve:
                 behind.add(append.group)
                 kept.append(waiting)
             else:
-                self._left_queue(waiting, append.payload_bytes)
+                self._left_queue(waiting, waiting[0].payload_bytes)
                 batch.append(waiting)
         self._queue = kept
         return batch

@@ -35,7 +35,14 @@ from paramserver.consensus.core.dataclass import dataclass
 from paramserver.consensus.core.errors import InvariantViolated
 from paramserver.consensus.core.interface import Entry, GroupId, Payload, ReplicaId
 from paramserver.consensus.storage.errors import IdentityMismatch, StorageFailed, StorageFull
-from paramserver.consensus.storage.interface import FileSystem, GroupAppend, Identity, RecoveredGroup, Recovery
+from paramserver.consensus.storage.interface import (
+    FileSystem,
+    GroupAppend,
+    Identity,
+    RecoveredGroup,
+    Recovery,
+    without_replaced_entries,
+)
 from paramserver.consensus.storage.options import WalOptions
 from paramserver.consensus.storage.patience import patient
 from paramserver.consensus.storage.wal.append import entry_record, pending_head, records_of, split
@@ -214,14 +221,13 @@ class Wal:
         if self._blocked:
             self._resume()
         accepted = set(map(id, self._accepted))
-        new, records = [], []
-        for append in appends:
-            if id(append) not in accepted:
-                new.append(append)
-                records += records_of(append)
+        new = [append for append in appends if id(append) not in accepted]
+        needed, records = without_replaced_entries(new), []
+        for append in needed:
+            records += records_of(append)
         if records:
             try:
-                self._write(split(records, self._options.flush_bytes_max), urgent=all(map(_fits_reserve, new)))
+                self._write(split(records, self._options.flush_bytes_max), urgent=all(map(_fits_reserve, needed)))
             except StorageFull:
                 if self._blocked:
                     self._accepted += new

@@ -119,7 +119,7 @@ def test_compaction_rejects_snapshot_that_does_not_match_log(snapshot) -> None: 
 
 def test_snapshot_counts_as_durable_only_when_its_record_is() -> None:
     """After a snapshot is restored, an older batch's completion changes nothing. The flushed index advances when the
-    batch with the snapshot completes.
+    batch with the snapshot completes. Later entries get the next batch, so that a full disk can take the record.
     """
     log = new_log(log_of(1, 1), None)
     log.merge((entry(2, 3), entry(2, 4)), commit_index=2)
@@ -128,9 +128,11 @@ def test_snapshot_counts_as_durable_only_when_its_record_is() -> None:
     log.append(entry(5, 11))
     log.durable(1)
     assert log.flushed == 2
-    install, entries = log.issue(2, bytes_max=ALL)
-    assert (install, [log_entry.index for log_entry in entries]) == (meta(10, 5), [11])
+    assert log.issue(2, bytes_max=ALL) == (meta(10, 5), ())
+    assert issue(log, 3) == (entry(5, 11),)
     log.durable(2)
+    assert log.flushed == 10
+    log.durable(3)
     assert log.flushed == 11
 
 

@@ -10,9 +10,10 @@ import pytest
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.interface import Role, VoteRequest
 from paramserver.consensus.runtime import RuntimeOptions
-from paramserver.consensus.runtime.interface import Committed, ReadIndex, Refused
-from tests.unit.consensus.runtime.cluster import SEGMENT_BYTES, Cluster, Node
-from tests.unit.consensus.runtime.snapshots_helpers import SMALL
+from paramserver.consensus.runtime.interface import Committed, ReadIndex, Refused, ReplicaDeleted
+from tests.unit.consensus.runtime.cluster import SEGMENT_BYTES, Cluster, Journal, Node
+from tests.unit.consensus.runtime.members_helpers import delete
+from tests.unit.consensus.runtime.snapshots_helpers import SMALL, agree
 
 COMMAND = bytes(4000)
 
@@ -149,6 +150,57 @@ def test_urgent_commands_commit_on_full_disks_but_leave_room_for_votes(restart: 
     assert outcomes[-1].full
     cluster.kill(leader.runtime.node)
     assert b"delete" in cluster.leader().machine.commands
+
+
+class Lengths(Journal):
+    """Keeps only the length of each command, so that a snapshot needs far less space than the log."""
+
+    def apply(self, entry):
+        self.commands.append(b"%d" % len(entry.payload))
+
+
+def with_a_waiting_entry(protocol: str) -> tuple[Cluster, Node]:
+    """Return a follower that has accepted an entry for which it has no segment. A small snapshot still fits."""
+    cluster = Cluster(options=replace(SMALL, protocol=protocol), machine=Lengths)
+    cluster.commit(b"first")
+    follower = cluster.followers()[0]
+    disk = cluster.disks[follower.runtime.node]
+    disk.faults.capacity_bytes = disk.used_bytes() + SEGMENT_BYTES // 2
+    cluster.commit(bytes(4 * SEGMENT_BYTES))
+    assert follower.writer.write_rejected
+    return cluster, follower
+
+
+@pytest.mark.parametrize("protocol", ["raft", "paxos"])
+def test_a_received_snapshot_replaces_entries_that_wait_for_space(protocol: str) -> None:
+    cluster, follower = with_a_waiting_entry(protocol)
+    cluster.until(lambda: cluster.commit(COMMAND) or follower.listener.of("restored"), ms=500)
+    cluster.commit(b"after")
+    cluster.until(lambda: agree(cluster))
+    assert not follower.writer.full()
+    cluster.crash(follower.runtime.node)
+    cluster.restart(follower.runtime.node)
+    cluster.until(lambda: agree(cluster))
+
+
+def test_a_replica_is_deleted_although_its_entries_wait_for_space() -> None:
+    cluster, follower = with_a_waiting_entry("raft")
+    replica = follower.handle.replica
+    outcomes = delete(follower, replica)
+    cluster.quiet()
+    assert outcomes == [ReplicaDeleted(1, replica)]
+    cluster.crash(follower.runtime.node)
+    assert cluster.restart(follower.runtime.node).runtime.deleted(1, replica)
+
+
+def test_deleting_another_replica_keeps_the_entries_that_wait_for_space() -> None:
+    cluster, follower = with_a_waiting_entry("raft")
+    outcomes = delete(follower, 9)
+    cluster.quiet()
+    assert follower.handle.status().core.flushed_index < follower.handle.status().core.last_index
+    free_space(cluster)
+    cluster.until(lambda: agree(cluster))
+    assert outcomes == [ReplicaDeleted(1, 9)]
 
 
 @pytest.mark.parametrize("lacks", ["entries", "a snapshot"])

@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 
 from paramserver.consensus.core.interface import EntryKind
+from paramserver.consensus.runtime.threads.flush_queue import FlushQueue
 from paramserver.consensus.storage.errors import StorageFull
 from paramserver.consensus.storage.interface import GroupAppend
 from paramserver.consensus.storage.memory import MemoryFileSystem
@@ -165,6 +166,40 @@ def test_a_spare_is_not_deleted_for_the_reserve() -> None:
     wal, _ = open_log(disk)
     assert wal.full
     assert disk.used_bytes() == disk.faults.capacity_bytes
+
+
+def test_the_reserve_takes_a_received_snapshot_without_the_entries_before_it() -> None:
+    """The votes between those entries are kept, and another group's entries go on waiting."""
+    disk, queue = MemoryFileSystem(), FlushQueue(1 << 20)
+    wal, last = long_log(disk, segments=3)
+    disk.faults.capacity_bytes = disk.used_bytes()
+    with contextlib.suppress(StorageFull):
+        while True:
+            wal.write([append(1, last + 1, last + 1, size=900)])
+            last += 1
+    others = append(2, 1, 1, size=900)
+    replaced = [append(1, last + 1, last + 9, size=900), vote(1, 2), append(1, last + 10, last + 20, term=2, size=900)]
+    received = GroupAppend(group=1, install=snapshot(last + 50, term=2), replaces_log=True)
+    later = append(1, last + 51, last + 51, term=2)
+    for one in (others, *replaced, received, later):
+        queue.put(one, lambda: None)
+    taken = [one for one, _ in queue.take_for_reserve()]
+    assert taken == [*replaced, received]
+    wal.write(taken)
+    wal.sync()
+    wal.release(1, last + 51)
+    wal.prepare()
+    assert not wal.full
+    rest = [one for one, _ in queue.take()]
+    assert rest == [others, later]
+    assert queue._bytes == 0
+    wal.write(rest)
+    wal.sync()
+    disk.crash(random.Random(0))
+    disk.faults.capacity_bytes = 1 << 40
+    recovery = open_log(disk)[1]
+    assert (recovery.groups[1].hard_state.term, recovery.groups[1].snapshot) == (2, received.install)
+    assert (indexes(recovery, 1), indexes(recovery, 2)) == ([(last + 51, 2)], [(1, 1)])
 
 
 def test_snapshot_that_does_not_fit_is_removed() -> None:
