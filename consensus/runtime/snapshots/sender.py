@@ -27,7 +27,7 @@ from dataclasses import field
 
 from paramserver.consensus.core.checksum import crc32c
 from paramserver.consensus.core.dataclass import dataclass
-from paramserver.consensus.core.interface import Core, GroupId, ReplicaId, SnapshotMeta
+from paramserver.consensus.core.interface import Core, GroupId, ReplicaId, Role, SnapshotMeta
 from paramserver.consensus.runtime.services import FILES_THREAD, Services
 from paramserver.consensus.runtime.snapshots.rate_limit import RateLimit
 from paramserver.consensus.runtime.snapshots.reasons import SnapshotReason
@@ -346,9 +346,12 @@ class SnapshotSender:
             self._idle()
         if not self._transfers:
             return
-        match = self._core.status().match
+        status = self._core.status()
         for transfer in list(self._transfers.values()):
-            if not transfer.asked and match.get(transfer.replica, 0) >= transfer.meta.index:
+            if status.role is Role.LEADER and transfer.replica not in status.match:
+                # The peer was removed from the group. Its successor may be waiting for this turn.
+                self._end(transfer, ok=False, resumable=False)
+            elif not transfer.asked and status.match.get(transfer.replica, 0) >= transfer.meta.index:
                 self._end(transfer, ok=True)
             elif transfer.started:
                 self._watch(transfer, now_ms)

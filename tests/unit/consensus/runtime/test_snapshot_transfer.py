@@ -6,11 +6,13 @@ from dataclasses import replace
 from typing import Any
 
 from paramserver.consensus.core.checksum import crc32c
+from paramserver.consensus.core.interface import VoteRequest
 from paramserver.consensus.runtime import RuntimeOptions
 from paramserver.consensus.runtime.snapshots.reasons import SnapshotReason
 from paramserver.consensus.storage.memory import MemoryFileSystem
 from paramserver.consensus.storage.snapshots import CHUNK_BYTES
 from paramserver.consensus.transport.interface import Envelope, SnapshotAnswer, SnapshotChunk, SnapshotRequest
+from tests.unit.consensus.runtime import members_helpers
 from tests.unit.consensus.runtime.cluster import Cluster, Node
 from tests.unit.consensus.runtime.snapshots_helpers import SMALL, agree, behind, numbered
 from tests.unit.consensus.runtime.transfer_helpers import NARROW, Wire
@@ -49,6 +51,32 @@ def test_chunks_are_not_resent_while_the_link_has_a_backlog() -> None:
     assert len(wire.chunks) == 3
     cluster.network.backlogged.clear()
     cluster.until(lambda: agree(cluster), ms=4 * NARROW.transfer_resend_ms)
+
+
+def test_a_transfer_ends_when_its_receiver_is_removed() -> None:
+    """Otherwise, it would keep one of the node's few turns from the replica's successor, and its file on disk."""
+    cluster, leader, third, _ = start_partial_transfer()
+    sender = leader.handle._snapshots.sender
+    assert sender.active
+    members_helpers.change(cluster, tuple(member for member in cluster.members if member != third))
+    cluster.until(lambda: not sender.active, ms=NARROW.transfer_timeout_ms // 10)
+
+
+def test_an_acceptors_transfer_lasts_although_it_tracks_no_peers() -> None:
+    """Under Paxos, a replica that does not lead sends its snapshot to the proposer."""
+    cluster, leader, third = behind(replace(NARROW, protocol="paxos"), count=200, size=30_000)
+    (acceptor,) = cluster.followers()
+    cluster.kill(leader.runtime.node)
+    wire = Wire(cluster, proposer := cluster.restart(third))
+    wire.stop_at = CHUNK_BYTES
+
+    def lose_the_acceptors_campaign(node, envelopes):
+        wire.received(node, [envelope for envelope in envelopes if not isinstance(envelope.message, VoteRequest)])
+
+    proposer.runtime.received = lose_the_acceptors_campaign
+    cluster.until(lambda: wire.chunks, ms=20_000)
+    cluster.run(50)
+    assert acceptor.handle._snapshots.sender.is_sending(third)
 
 
 def test_a_long_transfer_keeps_only_its_own_snapshot_and_the_newest() -> None:
