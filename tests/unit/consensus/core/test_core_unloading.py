@@ -213,9 +213,11 @@ def test_snapshot_restore_resets_unloaded_index(term: int) -> None:
     assert log.unloaded == 2
     log.merge([entry(2, index, TEN) for index in (3, 4)], commit_index=2)
     log.issue(1, bytes_max=100)
-    log.unload(4)
-    assert log.entry(4) == entry(2, 4, TEN), "not durable yet"
+    log.issue(2, bytes_max=100)
     log.durable(1)
+    log.unload(4)
+    assert log.entry(4) == entry(2, 4, TEN), "only the snapshot is durable"
+    log.durable(2)
     log.unload(4)
     assert log.entry(4) == entry(2, 4, TEN).left_out()
     log.compact(SnapshotMeta(3, 2, THREE, "s"), keep_from=4)
