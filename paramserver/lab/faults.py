@@ -51,7 +51,7 @@ class NodeFaults:
         """Set the disk faults. An argument of None leaves that fault unchanged.
 
         `slow_ms` delays each write and each sync. `full` fails every operation that allocates space. `fsync_error`
-        fails the next sync of a file, which ends the server, possibly before this call returns. `mb_per_s` limits
+        fails the next sync of the log, which ends the server, possibly before this call returns. `mb_per_s` limits
         the rate of writes.
         """
         wanted = {"slow_ms": slow_ms, "full": full, "sync_errors": None if fsync_error is None else int(fsync_error)}

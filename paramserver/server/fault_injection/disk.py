@@ -7,6 +7,7 @@ have made durable stays in the kernel's page cache.
 from __future__ import annotations
 
 import errno
+import os
 import threading
 from collections import Counter
 from collections.abc import Sequence
@@ -14,6 +15,7 @@ from collections.abc import Sequence
 from paramserver.consensus.core.interface import Payload
 from paramserver.consensus.storage.filesystem import OsFileSystem
 from paramserver.consensus.storage.interface import File, FileSystem
+from paramserver.consensus.storage.wal.segments import is_segment
 from paramserver.server.fault_injection.volume import Volume, rate_limited
 
 SLOW_MS_MAX = 60_000.0
@@ -31,7 +33,7 @@ class DiskFaults:
         self.full = False
         """Whether creating or extending a file fails with ENOSPC."""
         self.sync_errors = 0
-        """The number of upcoming file syncs that will fail."""
+        """The number of upcoming syncs of the log that will fail. A small file would merely be written again."""
         self.counts: Counter[str] = Counter()
         """How many times each kind of fault has occurred."""
         self._lock = threading.Lock()
@@ -63,7 +65,7 @@ class DiskFaults:
     def before_sync(self, path: str) -> None:
         self.before_write()
         with self._lock:
-            if not self.sync_errors:
+            if not self.sync_errors or not is_segment(os.path.basename(path)):
                 return
             self.sync_errors -= 1
             self.counts["sync_errors"] += 1

@@ -18,6 +18,7 @@ import pytest
 
 from paramserver.consensus.storage.errors import StorageFull
 from paramserver.consensus.storage.filesystem import OsFileSystem
+from paramserver.consensus.storage.wal.segments import segment_path
 from paramserver.lab.faults import NodeFaults
 from paramserver.processes.errors import ProcessError
 from paramserver.processes.patience import Patience
@@ -136,9 +137,10 @@ def test_failed_save_keeps_the_previous_node_directory(
 
 
 def test_injected_sync_error_fails_exactly_one_sync(disk: FaultyFileSystem, faults: DiskFaults, tmp_path: Path) -> None:
-    """One sync error is injected. The first `datasync()` fails with EIO, and the second succeeds."""
-    file = disk.open(str(tmp_path / "file"), create=True)
+    """One sync error is injected. The log's first `datasync()` fails with EIO, and the second succeeds."""
+    file = disk.open(segment_path(str(tmp_path), 1), create=True)
     faults.set(sync_errors=1)
+    directory.save(disk, str(tmp_path), pb.Directory(version=1))  # The server would survive an error here.
     with pytest.raises(OSError) as caught:
         file.datasync()
     assert caught.value.errno == errno.EIO
