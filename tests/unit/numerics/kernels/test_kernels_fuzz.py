@@ -81,7 +81,8 @@ def test_large_calls_release_the_gil(native: Any) -> None:
     interval = sys.getswitchinterval()
     sys.setswitchinterval(1000)
     try:
-        for function, arguments in valid_calls(np.random.default_rng(0), 1 << 16):
+        # Even with 16-bit values, each call reaches the 256 KiB from which the GIL is released.
+        for function, arguments in valid_calls(np.random.default_rng(0), 1 << 17):
             gate, ran = threading.Lock(), []
             gate.acquire()
             other = threading.Thread(target=lambda gate=gate, ran=ran: ran.append(gate.acquire()))
